@@ -2,7 +2,8 @@
 
     source       collects tables, views and queries
     sink         writes records and position in one transaction
-    changes      follows the changes of a MySQL or MariaDB table
+    mysql_changes
+                 follows the changes of a MySQL or MariaDB database
     postgresql_changes
                  follows the changes of a PostgreSQL schema
 
@@ -20,7 +21,7 @@
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range
 page by page in the order that `keyset` defines, and `choice` leaves out the rows that a range or a cursor does not
 select. `cursor_boundary` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps
-the cursor below open transactions. `binlog` reads the log of changes. `snapshot` reads a relation without a key.
+the cursor below open transactions. `snapshot` reads a relation without a key.
 `probing` finds the columns whose values need another type than the declared one. `batches` turns pages into batches,
 and `tables` into Arrow columns. `postgresql_pages`, `postgresql_values` and `postgresql_wire` read COPY, values and
 type modifiers of PostgreSQL.

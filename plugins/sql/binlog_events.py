@@ -33,7 +33,7 @@ _ROW_KINDS: dict[int, Literal["insert", "update", "delete"]] = {
 _ROWS_WITH_EXTRA_DATA = frozenset((30, 31, 32, _PARTIAL_UPDATE, 169, 170, 171))
 _STATEMENT_CONTEXT = (5, 9, 11, 13, 14, 17)
 """Variables and files for the statement that follows, which is a `Query`."""
-_IRRELEVANT = frozenset((*_STATEMENT_CONTEXT, 3, _FORMAT_DESCRIPTION, 28, 29, 35, 36, 37, 160, 161, 163, 164))
+_IRRELEVANT = frozenset((*_STATEMENT_CONTEXT, 3, 28, 29, 35, 36, 37, 160, 161, 163, 164))
 """Also: a shutdown, comments with the text of a statement, lists of earlier GTIDs, group membership, and encryption."""
 _QUERY = struct.Struct("<8xBHH")
 _STATUS_SIZES = {0: 4, 1: 8, 3: 4}
@@ -132,6 +132,13 @@ class Rotate(NamedTuple):
     file: str
 
 
+class FileHeader(NamedTuple):
+    """Follows a `Rotate`, wherever in the file the stream begins. `created`: when the server began the file."""
+
+    end: int
+    created: int
+
+
 class Heartbeat(NamedTuple):
     """The server has sent or skipped everything before `end`."""
 
@@ -151,7 +158,7 @@ class OtherEvent(NamedTuple):
     end: int
 
 
-BinlogEvent = Gtid | Xid | Query | XaPrepare | Rows | Rotate | Heartbeat | Incident | OtherEvent
+BinlogEvent = Gtid | Xid | Query | XaPrepare | Rows | Rotate | FileHeader | Heartbeat | Incident | OtherEvent
 
 
 class EventParser:
@@ -167,6 +174,7 @@ class EventParser:
             **dict.fromkeys((33, 34), self._parse_mysql_gtid),
             16: lambda _kind, time, _data: Xid(self.offset, time),
             26: lambda _kind, _time, data: Incident(self.offset, data[_START + 3 :].decode(errors="replace")),
+            _FORMAT_DESCRIPTION: lambda _kind, time, _data: FileHeader(self.offset, time),
             _HEARTBEAT: lambda _kind, _time, _data: Heartbeat(self.offset),
             38: self._parse_xa_prepare,
             42: self._parse_tagged_gtid,

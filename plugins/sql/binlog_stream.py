@@ -57,7 +57,7 @@ class BinlogStream(asyncio.Protocol):
 
     @classmethod
     async def open(
-        cls, db: Mysql, *, file: str = "", offset: int = 4, gtids: str | None = None, timeout: float
+        cls, db: Mysql, *, file: str = "", offset: int = 4, gtids: str | None = None, timeout: float, server_id: int = 0
     ) -> Self:
         """Ask for the log after the transactions `gtids` if they are given, or else from `offset` of `file`.
 
@@ -76,7 +76,7 @@ class BinlogStream(asyncio.Protocol):
             if is_mariadb and gtids is not None:
                 await db.execute(f"SET @slave_connect_state = {PLACEHOLDER}", gtids)
                 file, offset, gtids = "", 4, None
-            command = _build_dump_command(file, offset, gtids)
+            command = _build_dump_command(file, offset, gtids, server_id)
         except BaseException:
             await db.close()
             raise
@@ -164,9 +164,9 @@ class BinlogStream(asyncio.Protocol):
             raise Retryable(f"{self._db.label}: {text}", code="unreachable")
 
 
-def _build_dump_command(file: str, offset: int, gtids: str | None) -> bytes:
-    """Use a random server id, because the server disconnects another reader that has the same."""
-    server_id = random.SystemRandom().randrange(1 << 16, 1 << 32)
+def _build_dump_command(file: str, offset: int, gtids: str | None, server_id: int) -> bytes:
+    """The server disconnects another reader that has the same id, so the default is a random one."""
+    server_id = server_id or random.SystemRandom().randrange(1 << 16, 1 << 32)
     if gtids is not None:
         encoded = _encode_gtids(gtids)
         return struct.pack("<BHIIQI", _DUMP_GTID, _THROUGH_GTID, server_id, 0, 4, len(encoded)) + encoded

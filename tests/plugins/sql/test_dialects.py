@@ -69,7 +69,7 @@ async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) ->
 def test_checking_options_imports_no_driver() -> None:
     code = """
 import sys
-from plugins.sql.changes import MysqlChangesOptions
+from plugins.sql.mysql_changes import MysqlChangesOptions
 from plugins.sql.sink import SqlSinkOptions
 MysqlChangesOptions(url="mysql://user@host/shop", table="t")
 SqlSinkOptions(url="postgresql://user@host/shop", table="t")

@@ -5,13 +5,14 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
-from collect_node.plugin.testing import check_source, make_context
+from collect_node.plugin.testing import make_context
 from plugins.option_decoding import OptionErrors, decode_options
-from plugins.sql.changes import MysqlChanges
+from plugins.sql.mysql_changes import MysqlChanges
 from tests.plugins.databases import ScratchDatabase, mysql
 from tests.plugins.sample_data import make_request
 
 __all__ = ["mysql"]
+UNTIMED = ("read", "truncate", "reload")
 
 
 async def read_changes(base: ScratchDatabase, since: Any = None, resume: Any = None, **options: Any) -> list[Batch]:
@@ -28,7 +29,7 @@ async def read_changes(base: ScratchDatabase, since: Any = None, resume: Any = N
 def strip_change_times(batches: list[Batch]) -> list[Record]:
     """The records without the time of the change, which must be there."""
     records = [record for batch in batches for record in batch.records]
-    assert all((record.pop("_changed_at", None) is None) == (record["_change"] == "read") for record in records)
+    assert all((record.pop("_changed_at", None) is None) == (record["_change"] in UNTIMED) for record in records)
     return records
 
 
@@ -49,35 +50,34 @@ async def test_each_run_goes_on_where_the_last_one_ended(mysql: ScratchDatabase)
         "INSERT INTO t VALUES (4, 'd')",
     )
     second = await read_changes(mysql, first[-1].end)
-    assert sorted(strip_change_times(second), key=lambda record: int(record["id"])) == [
-        {"id": 1, "v": "y", "_change": "update"},
-        {"id": 2, "_change": "delete"},
-        {"id": 3, "_change": "delete"},
-        {"id": 4, "v": "d", "_change": "insert"},
-        {"id": 5, "v": "c", "_change": "update"},
+    assert [tuple(record.values()) for record in strip_change_times(second)] == [
+        (1, "x", "update"),
+        (1, "y", "update"),
+        (2, "b", "delete"),
+        (3, "c", "delete"),
+        (5, "c", "insert"),
+        (4, "d", "insert"),
     ]
     assert strip_change_times(await read_changes(mysql, second[-1].end)) == []
     mysql.run("TRUNCATE TABLE t")
-    with pytest.raises(Permanent, match="the table t was emptied with TRUNCATE"):
-        await read_changes(mysql, second[-1].end)
+    assert strip_change_times(await read_changes(mysql, second[-1].end)) == [{"_change": "truncate"}]
 
 
-async def test_a_shard_resumes_within_a_transaction(mysql: ScratchDatabase) -> None:
+async def test_a_shard_resumes_within_a_transaction(mysql: ScratchDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.changes.follower.WINDOW_EVENTS", 400)
     mysql.run("CREATE TABLE t (id int PRIMARY KEY, v longtext)")
     begin = (await read_changes(mysql, initial_snapshot=False))[-1].end
     mysql.run("INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_3500")
     batches = await read_changes(mysql, begin)
     assert [record["id"] for record in strip_change_times(batches)] == [*range(1, 3501)]
     assert len([batch for batch in batches if batch.records]) > 2
-    rest = await read_changes(mysql, begin, resume=batches[1].end)
-    assert rest[0].start == batches[1].end
-    assert strip_change_times(rest) == [record for batch in batches[2:] for record in batch.records]
+    within = next(index for index, batch in enumerate(batches) if "delivered" in batch.end)
+    rest = await read_changes(mysql, begin, resume=batches[within].end)
+    assert rest[0].start == batches[within].end
+    assert strip_change_times(rest) == [record for batch in batches[within:] for record in batch.records]
 
 
-async def test_a_run_reads_past_the_changes_of_other_tables(
-    mysql: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("plugins.sql.binlog.FLUSH_INTERVAL", 0)
+async def test_a_run_reads_past_the_changes_of_other_tables(mysql: ScratchDatabase) -> None:
     mysql.run("CREATE TABLE t (id int PRIMARY KEY)")
     begin = (await read_changes(mysql, initial_snapshot=False))[-1].end
     mysql.run("CREATE TABLE other (id int)", "INSERT INTO t VALUES (1)", "FLUSH BINARY LOGS")
@@ -96,23 +96,29 @@ async def test_keys_are_those_of_the_table(mysql: ScratchDatabase) -> None:
     batches = await read_changes(mysql, begin)
     assert strip_change_times(batches) == [{**key, "v": 1, "_change": "insert"}]
     mysql.run("DELETE FROM t")
-    assert strip_change_times(await read_changes(mysql, batches[-1].end)) == [{**key, "_change": "delete"}]
+    assert strip_change_times(await read_changes(mysql, batches[-1].end)) == [{**key, "v": 1, "_change": "delete"}]
 
 
-async def test_the_change_source_meets_the_contract(mysql: ScratchDatabase) -> None:
-    mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t SELECT seq FROM seq_1_to_20")
-    await check_source(
-        MysqlChanges,
-        MysqlChanges.Options(url=mysql.url, table="t", idle_timeout=0.1),
-        request=make_request(mode="incremental", since=Since("")),
-        expected=[{"id": number, "_change": "read"} for number in range(1, 21)],
-        sizes=(15,),
-    )
+async def test_a_load_resumes_at_each_checkpoint(mysql: ScratchDatabase) -> None:
+    mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t SELECT seq FROM seq_1_to_2500")
+    batches = await read_changes(mysql)
+    for index in [index for index, batch in enumerate(batches) if "log" in batch.end]:
+        resumed = [*batches[:index], *await read_changes(mysql, resume=batches[index].end)]
+        assert sorted(record["id"] for record in strip_change_times(resumed)) == [*range(1, 2501)]
+
+
+async def test_a_position_of_version_1_continues(mysql: ScratchDatabase) -> None:
+    mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1)")
+    [status] = mysql.fetch_rows("SHOW MASTER STATUS")
+    stored = {"file": status["File"], "at": status["Position"]}
+    mysql.run("INSERT INTO t VALUES (2), (3)")
+    for more, expected in (({}, [2, 3]), ({"rows": 1}, [3]), ({"copying": True, "after": [1]}, [2, 3, 1, 2, 3])):
+        assert [record["id"] for record in strip_change_times(await read_changes(mysql, stored | more))] == expected
 
 
 async def test_what_cannot_be_followed_is_refused(mysql: ScratchDatabase) -> None:
-    mysql.run("CREATE TABLE t (id timestamp PRIMARY KEY)")
-    with pytest.raises(Permanent, match="changes cannot be followed by the key id, which holds timestamp values"):
+    mysql.run("CREATE TABLE t (id int) ENGINE = MyISAM")
+    with pytest.raises(Permanent, match=r"it has no key; run `ALTER TABLE .* ADD PRIMARY KEY"):
         await read_changes(mysql)
     mysql.run("DROP TABLE t", "CREATE TABLE t (id int PRIMARY KEY)", "SET GLOBAL binlog_format = MIXED")
     try:
