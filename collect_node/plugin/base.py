@@ -13,7 +13,7 @@ import contextlib
 import hashlib
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
@@ -347,6 +347,8 @@ class Sink(Plugin[OptionsT]):
         upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
         mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. If it can also
             `flush`, it gets whole transactions, and must keep the values that a change omits.
+        routes_changes: It takes a history of several tables, and keeps them apart if its options have `{stream}`. See
+            `create_change_sink`.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
@@ -359,6 +361,7 @@ class Sink(Plugin[OptionsT]):
     first_run_modes: ClassVar[frozenset[str]] = frozenset()
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
+    routes_changes: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
     verifiable: ClassVar[bool] = False
@@ -390,6 +393,22 @@ class Sink(Plugin[OptionsT]):
             PositionMoved: The stored position is another one. Discard the uncommitted records first.
 
         """
+
+    @classmethod
+    async def create_change_sink(
+        cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool
+    ) -> "Sink | None":
+        """For a sink that `routes_changes`: return the sink that takes the batches of all tables.
+
+        Args:
+            create_sink: Returns a new instance of this class, in whose options `{stream}` is the given table.
+            is_shared: The options have no `{stream}`.
+
+        Returns:
+            None if an ordinary instance takes them. It must then replace `{stream}` by `Batch.stream` itself.
+
+        """
+        return None
 
     async def flush(self, expected: Position) -> None:
         """Free the memory of the written records, without making them visible. The next commit includes them.
@@ -593,7 +612,13 @@ class AppendSink(Sink[OptionsT]):
 
     effect = Effect.AT_LEAST_ONCE
     upserts_by_default = False  # each run would send the records at the cursor again
+    routes_changes = True
     shard: SinkContext
+
+    @classmethod
+    async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Sink | None:
+        """Give each table an instance of its own, unless all have the same options."""
+        return None if is_shared else _TableRouter(create_sink, typed=cls.typed)
 
     async def open(self, context: SinkContext) -> Checkpoint:
         """Store `shard`, and return the position that the shard has last reported to the mesh."""
@@ -602,6 +627,35 @@ class AppendSink(Sink[OptionsT]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Do nothing, because `write` has delivered the records."""
+
+
+class _TableRouter(AppendSink[Any]):
+    """Writes each batch to the sink of its table, which is opened with its first records."""
+
+    def __init__(self, create_sink: Callable[[str], Awaitable[Sink]], *, typed: bool) -> None:
+        self._create_sink, self._sinks = create_sink, dict[str, Sink]()
+        self.typed = typed  # type: ignore[misc]  # it depends on the sinks
+
+    async def write(self, batch: Batch) -> None:
+        if not batch.records:
+            return
+        if batch.stream not in self._sinks:
+            self._sinks[batch.stream] = await self._create_sink(batch.stream)
+            await self._sinks[batch.stream].open(self.shard)
+        await self._sinks[batch.stream].write(batch)
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        for sink in self._sinks.values():
+            await sink.commit(expected, to)
+
+    @property
+    def needs_commit(self) -> bool:
+        return any(sink.needs_commit for sink in self._sinks.values())
+
+    async def shutdown(self) -> None:
+        async with contextlib.AsyncExitStack() as stack:
+            while self._sinks:
+                stack.push_async_callback(self._sinks.popitem()[1].shutdown)
 
 
 class Transform(Plugin[OptionsT]):

@@ -9,7 +9,8 @@ changed too, `_previous_key` holds the key under which these values are stored.
 
 Mirrors. A sink that `mirrors_changes` keeps one row for each key. A table is loaded aside: the batches that have a
 `ChangeStep.load` go into a hidden table, which the action "swap" puts in the place of the visible one. Other sinks get
-a history: all records in order, and a record with `_change` "truncate" or "reload" where a table starts anew.
+a history: all records in order, and a record with `_change` "truncate" or "reload" where a table starts anew. The
+records of a history also have `_table`, and `_sequence`, a number that rises from each record to the next.
 """
 
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from typing import Any, Literal
 import msgspec
 
 CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY = "_change", "_changed_at", "_unchanged", "_previous_key"
+TABLE, SEQUENCE = "_table", "_sequence"
 CHANGE_FIELDS = (CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY)
 
 
@@ -67,6 +69,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         starts_over: The sink has records from before a full refresh.
         named_tables: The tables that `[streams]` names without wildcards.
         get_rules: Returns the rules for the table with this name.
+        commit_seconds: The time between two commits of a history.
+        interleaves_tables: The batches of a history must keep the order of the changes across tables.
 
     """
 
@@ -77,6 +81,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     starts_over: bool = False
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
+    commit_seconds: float = 1.0
+    interleaves_tables: bool = True
 
 
 class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +136,7 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
         lag: The seconds by which the checkpoint was behind the source at that time.
         lag_bytes: The same in bytes of the log; None if the source cannot tell.
         warnings: Those of `ChangePreview`, in the attempt that has begun to follow the log.
+        sequence: The last `_sequence` of a history.
 
     """
 
@@ -142,3 +149,4 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
     lag: float = 0
     lag_bytes: int | None = None
     warnings: list[str] = []
+    sequence: int = 0

@@ -10,11 +10,14 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Effect, Sink
 from collect_node.plugin.changes import ChangeContext, ChangePosition, TableRules
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import Shard
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from plugins.registry import PluginRegistry
+
+FILE_COMMIT_SECONDS = 5.0
+"""The time between two commits of a history in files. Each writes a file for each table that has changed."""
 
 
 def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
@@ -33,6 +36,13 @@ def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
     )
 
 
+def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegistry) -> PluginTable:
+    """Return the options of a sink, with a subfolder for each table if it needs one."""
+    if spec.combine_streams or streams.get_stream_label(spec.source, registry.get_source(spec.source["plugin"])):
+        return table
+    return streams.add_subfolder(table, registry.get_sink(table["plugin"]))
+
+
 def format_owner(task: str, created_ms: int | None) -> str:
     """Return the `ChangeContext.owner` of the task with this id."""
     return f"{task} {created_ms or ''}"
@@ -43,6 +53,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     sinks, mirrors = [registry.get_sink(table["plugin"]) for table in spec.sink], holds_mirror(spec, registry)
     flushes = mirrors and all(sink.flush is not Sink.flush for sink in sinks)
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
+    files = [locate_change_sink(spec, table, registry) for table in spec.sink if registry.locate_output(table)]
 
     @functools.cache
     def get_rules(name: str) -> TableRules:
@@ -63,6 +74,8 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         starts_over=job.generation > 0,
         named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
         get_rules=get_rules,
+        commit_seconds=FILE_COMMIT_SECONDS if files and not spec.expect.consumed else ChangeContext().commit_seconds,
+        interleaves_tables=not any(map(streams.has_placeholder, files)),
     )
 
 

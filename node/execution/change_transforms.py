@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
-from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
+from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
 from collect_node.plugin.types import NULL
 from collect_node.plugin.values import to_json_value
 from node.execution.change_rules import holds_mirror
@@ -20,6 +20,8 @@ from node.execution.plugins import JobPlugins
 from node.execution.transforms import ShardTransforms
 from node.spec import streams
 from state.facts import Fields
+
+_MARKER_FIELDS = frozenset({CHANGE, CHANGED_AT, TABLE, SEQUENCE})
 
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
@@ -44,7 +46,7 @@ class ChangeTransforms(ShardTransforms):
         return {name: fields for _, steps in self._tables.values() for name, fields in steps.new_fields.items()}
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
-        if all(field.name in (CHANGE, CHANGED_AT) for field in batch.schema.fields) and not _has_rows(batch):
+        if all(field.name in _MARKER_FIELDS for field in batch.schema.fields) and not _has_rows(batch):
             return batch
         if batch.stream not in self._tables:
             spec, job = self._plugins.spec, self._plugins.job
@@ -71,7 +73,7 @@ class ChangeTransforms(ShardTransforms):
 
 def _has_rows(batch: Batch) -> bool:
     """Tell a batch of a table without declared fields from one that only has an action."""
-    return isinstance(batch.records, Columns) or any(len(record) > 1 for record in batch.records[:1])
+    return isinstance(batch.records, Columns) or any(record.keys() - _MARKER_FIELDS for record in batch.records[:1])
 
 
 def _is_page(batch: Batch) -> bool:

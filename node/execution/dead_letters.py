@@ -31,6 +31,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
+from collect_node.plugin.changes import TABLE
 from node.core.protocol.jobs import DeadLetter
 from node.execution.letter_types import encode_types, restore_types
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
@@ -204,7 +205,9 @@ class ReplaySource(Source):
 
     inline = True
 
-    def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str) -> None:
+    def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
+        """`has_tables`: the records are those of a history, which name their tables."""
+        self._has_tables = has_tables
         self._records = records
         self._types = types or [""] * len(records)
         self._stream = stream
@@ -217,7 +220,8 @@ class ReplaySource(Source):
                 yield Batch(self._stream, [], done, number)
             elif isinstance(record, dict) and record.keys() != {"truncated", "bytes"}:
                 record, schema = restore_types(record, self._types[number - 1])
-                yield Batch(self._stream, [record], done, number, schema=schema)
+                stream = str(record.get(TABLE, self._stream)) if self._has_tables else self._stream
+                yield Batch(stream, [record], done, number, schema=schema)
             else:
                 fault = "was too large to be kept whole" if isinstance(record, dict) else "is not a JSON object"
                 rejected = [Rejected(record, f"{fault}; edit it and replay it again", "not-an-object")]

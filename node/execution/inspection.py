@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Source
 from collect_node.plugin.data import SinkContent
-from node.execution.change_rules import build_change_context
+from node.execution.change_rules import build_change_context, locate_change_sink
 from node.execution.loop import JobControl
 from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.plugins import JobPlugins
@@ -70,7 +70,7 @@ class TaskInspector:
         return {"streams": inspected, "warnings": warnings}
 
     async def _inspect_changes(self) -> dict[str, object]:
-        """The tables of a mirror have their own rows, but share one history."""
+        """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
         plugins, source = self._plugins, await self._plugins.create_source()
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
         try:
@@ -78,14 +78,16 @@ class TaskInspector:
         finally:
             await source.shutdown()
         shared, streams = await self._inspect_sink(plugins, 0), []
-        if not (changes.mirrors and has_placeholder(shared.table)):
+        table, is_folder = locate_change_sink(plugins.spec, shared.table, plugins.registry), not changes.interleaves_tables
+        if not (is_folder or (changes.mirrors and has_placeholder(table))):
             return {"streams": [InspectedStream(name="", sinks=[shared])], "warnings": preview.warnings}
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
-            spec = replace(plugins.spec, sink=[fill_stream_name(shared.table, name)])
+            spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             own = await self._inspect_sink(
                 plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))), 0
             )
-            sink = replace(own, content=replace(own.content, history=shared.content.history), identity=shared.identity)
+            history = own.content.history if is_folder else shared.content.history
+            sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
             streams.append(InspectedStream(name=name, sinks=[sink]))
         return {"streams": streams, "warnings": preview.warnings}
 

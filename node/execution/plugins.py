@@ -33,7 +33,7 @@ from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics,
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job, JobCounts
-from node.execution.change_rules import build_change_context, choose_change_modes, holds_mirror
+from node.execution.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
 from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
@@ -46,7 +46,7 @@ from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate
 from node.problems import Refused
 from node.spec import connections
 from node.spec.effective import has_keys_in_all_sinks
-from node.spec.streams import bind_transform, has_placeholder, list_all_transforms, narrow_spec
+from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
 from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.net import NetworkRules
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
@@ -178,7 +178,7 @@ class JobPlugins:
 
     async def create_source(self) -> Source:
         if self.job.letters:
-            return ReplaySource(self.job.letters, self.job.letter_types, self.stream)
+            return ReplaySource(self.job.letters, self.job.letter_types, self.stream, has_tables=self._follows_log)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
@@ -198,13 +198,32 @@ class JobPlugins:
         return plugin_class, context
 
     async def create_sink(self, index: int) -> Sink:
-        plugin_class, context = self.prepare_sink(index)
+        table = self.spec.sink[index]
+        plugin_class = self.registry.get_sink(str(table["plugin"]))
+        if plugin_class.routes_changes and not self.job.legacy and self._follows_log:
+            table = locate_change_sink(self.spec, table, self.registry)
+            sink = await plugin_class.create_change_sink(
+                lambda name: self._initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
+            )
+            if sink is not None:
+                return sink
+        return await self._initialize_sink(table)
+
+    @property
+    def _follows_log(self) -> bool:
+        """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
+        return (self.registry.find_source(self.source) or Source).captures_changes
+
+    async def _initialize_sink(self, table: Mapping[str, Any]) -> Sink:
+        plugin_class, context = self._prepare_sink_table(table)
         sink = plugin_class()
         await sink.initialize(context)
         return sink
 
     def prepare_sink(self, index: int) -> tuple[type[Sink], PluginContext]:
-        table = self.spec.sink[index]
+        return self._prepare_sink_table(self.spec.sink[index])
+
+    def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
         plugin_class = self._host.registry.get_sink(str(table["plugin"]))
         return plugin_class, self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
 

@@ -42,14 +42,17 @@ def check_streams(
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
             sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
             # The mesh stores idle_timeout under its former name.
-            if spec.source.get("idle") == "never" and sink.locate_output(str(table.get("path"))):
+            is_file = sink.locate_output(str(table.get("path"))) is not None
+            if spec.source.get("idle") == "never" and is_file and not source.captures_changes:
                 problems.hints.append(_NEVER_PUBLISHED)
             if source.captures_changes and _writes_into_source(spec.source, table):
                 remedy = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
                 problems.add(pointer, "would write into the tables that the task follows", remedy=remedy)
+            if separate and source.captures_changes and sink.routes_changes and not is_file:
+                _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, _MIXED, remedy=remedy)
-            elif separate and source.captures_changes and not (sink.separates_streams or sink.stream_options):
+            elif separate and source.captures_changes and not (is_file or sink.separates_streams or sink.stream_options):
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
                 problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
             elif not separate and not label:
@@ -75,6 +78,12 @@ def _writes_into_source(source: PluginTable, sink: PluginTable) -> bool:
     name = source.get("stream") or source.get("table") or streams.PLACEHOLDER
     written = str(sink.get("table")).replace(streams.PLACEHOLDER, str(name))
     return is_same_place and written == (source.get("table") or streams.PLACEHOLDER)
+
+
+def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+    """The tables of a history may share a queue, because each record names its table."""
+    if table["plugin"] == "redis" and "hash" in table:
+        problems.add(f"{pointer}/hash", "cannot hold a history of several tables", remedy="use stream or list")
 
 
 def _check_unnamed_stream(

@@ -24,12 +24,14 @@ from collect_node.plugin.changes import (
     CHANGE,
     CHANGED_AT,
     PREVIOUS_KEY,
+    SEQUENCE,
+    TABLE,
     UNCHANGED,
     ChangePosition,
     ChangeStep,
     TableState,
 )
-from collect_node.plugin.types import TEXT
+from collect_node.plugin.types import INT64, TEXT
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import CatalogChange, Change, Commit, Event, LogSource, Reload, TableInfo, TablePage, Truncate
 from plugins.messages import to_idle_seconds
@@ -39,14 +41,13 @@ WINDOW_SECONDS, WINDOW_EVENTS, WINDOW_BYTES = 0.2, 25_000, 8 << 20
 """A window ends at the first commit after one of these limits, or within a transaction at twice the size."""
 IDLE_SECONDS, WAIT_SECONDS = 0.02, 0.25
 """How long the log must be silent to end a window that has changes, and one that has none."""
-HISTORY_COMMIT_SECONDS = 1.0
-"""The time between two commits of a history. Each may write a file."""
 IDLE_COMMIT_SECONDS = 10.0
 """The time between two checkpoints without changes. They let the server discard its log."""
 POLL_SECONDS, POLL_SHARE = 2.0, 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
+_HISTORY_FIELDS = (Field(TABLE, TEXT), Field(SEQUENCE, INT64))
 
 
 class LogFollower:
@@ -78,6 +79,7 @@ class LogFollower:
         self._latest_end: Any = None
         self._poll_at = self._committed_at = 0.0
         self._parts = 0
+        self._is_numbered = not (self._task.mirrors or source.context.legacy)
         self._changed_at = time.monotonic()
         self._in_transaction = self._caught_up = self._urgent = self._is_dirty = self.needs_commit = False
         self._is_first = self._has_copy = False
@@ -127,6 +129,9 @@ class LogFollower:
             known.warnings = []
         self._position = await source.open_log(self._context, known)
         self._is_first = self._position is not known
+        # A queue may have records from after the position. Starting at the time in microseconds skips their numbers.
+        self._parts = now = int(source.context.clock() * 1e6)
+        self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
         await self._poll_catalog()
         self._is_first, self._has_copy = False, False
@@ -189,8 +194,23 @@ class LogFollower:
                 self._open[table, load] = batch
             if isinstance(record, Rejected):
                 batch.rejected = [*batch.rejected, record]
+            elif self._is_numbered:
+                batch.records.append(self._number_record(batch.stream, record))  # type: ignore[attr-defined]  # a list
             else:  # a sink may change the records that it gets
                 batch.records.append({**record} if load else record)  # type: ignore[attr-defined]  # it is a list
+
+    def _number_record(self, label: str, record: Record) -> Record:
+        self._position.sequence += 1
+        return {**record, TABLE: label, SEQUENCE: self._position.sequence}
+
+    def _number_rows(self, label: str, records: Sequence[Record]) -> Sequence[Record]:
+        if not isinstance(records, Columns):
+            return [self._number_record(label, record) for record in records]
+        import pyarrow as pa
+
+        first, self._position.sequence = self._position.sequence + 1, self._position.sequence + len(records)
+        table = records.table.append_column(TABLE, pa.repeat(label, len(records)))
+        return Columns(table.append_column(SEQUENCE, pa.array(range(first, first + len(records)), pa.int64())))
 
     def _was_delivered(self, table: str) -> bool:
         delivered = self._position.delivered
@@ -198,7 +218,7 @@ class LogFollower:
 
     def _is_out_of_order(self, batch: Batch) -> bool:
         """A history keeps the order of the changes across tables."""
-        return not self._task.mirrors and batch is not self._batches[-1]
+        return not self._task.mirrors and self._task.interleaves_tables and batch is not self._batches[-1]
 
     def _list_targets(self, state: TableState) -> tuple[str, ...]:
         """Return the loads that get the changes of a table. "" stands for the visible copy, and for a history."""
@@ -413,11 +433,12 @@ class LogFollower:
     def _add_batch(self, table: str, load: str, records: Sequence[Record], schema: Schema, action: Any = "") -> Batch:
         """Add a batch to the window. Later changes of its table need a new one."""
         if table not in self._schemas or self._schemas[table][0] is not schema:
-            self._schemas[table] = schema, build_record_schema(schema, mirrors=self._task.mirrors)
+            self._schemas[table] = schema, build_record_schema(schema, mirrors=self._task.mirrors, is_numbered=self._is_numbered)
             self._open = {key: batch for key, batch in self._open.items() if key[0] != table}
         self._open.pop((table, load), None)
         refreshes = bool(load) and self._position.tables[table].refreshes
         step, label = ChangeStep(action=action, load=load, refreshes=refreshes), self._source.options.stream or table
+        records = self._number_rows(label, records) if self._is_numbered else records
         self._batches.append(batch := Batch(label, records, None, None, schema=self._schemas[table][1], change=step))
         self._changed_at = time.monotonic()
         return batch
@@ -452,7 +473,7 @@ class LogFollower:
             return
         self._is_dirty = has_changes or self._is_dirty
         waited = time.monotonic() - self._committed_at
-        interval = 0 if self._task.mirrors else HISTORY_COMMIT_SECONDS
+        interval = 0 if self._task.mirrors else self._task.commit_seconds
         interval = interval if self._is_dirty else IDLE_COMMIT_SECONDS
         self.needs_commit = final or self._urgent or waited >= interval
         if self.needs_commit:
@@ -480,7 +501,7 @@ def _create_load_id() -> str:
     return f"load-{secrets.token_hex(6)}"
 
 
-def build_record_schema(table: Schema, *, mirrors: bool) -> Schema:
+def build_record_schema(table: Schema, *, mirrors: bool, is_numbered: bool = False) -> Schema:
     """Return the schema of a table's records. A delete has only the key, and a marker in a history not even that."""
     fields = [replace(field, nullable=not (mirrors and field.name in table.key)) for field in table.fields]
-    return Schema((*fields, *_CHANGE_FIELDS), table.key if mirrors else ())
+    return Schema((*fields, *_CHANGE_FIELDS, *_HISTORY_FIELDS * is_numbered), table.key if mirrors else ())

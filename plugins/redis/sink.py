@@ -8,8 +8,10 @@ Two small keys per task never expire: `_collect:TASK:identity:TARGET` identifies
 records themselves are not checked, because consumers and expiry remove them.
 """
 
+import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
@@ -71,6 +73,7 @@ class RedisSink(Sink[RedisSinkOptions]):
     """Redis hashes, entries of a stream, or elements of a list."""
 
     upserts_by_default = False  # a list and a stream cannot
+    routes_changes = True
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:
@@ -85,6 +88,7 @@ class RedisSink(Sink[RedisSinkOptions]):
     async def open(self, context: SinkContext) -> Checkpoint:
         if context.mode == "upsert" and self.options.hash is None:
             raise Permanent("a list and a stream cannot upsert: remove mode and key, or use hash", code="options")
+        self._has_changes = context.changes
         self._checkpoint_key = self._build_state_key(context.task, context.run, context.shard)
         async with self._connection as redis:
             checkpoint: Any = await redis.hgetall(self._checkpoint_key)
@@ -93,8 +97,12 @@ class RedisSink(Sink[RedisSinkOptions]):
         return Checkpoint(position, self._records, max_cursor)
 
     async def write(self, batch: Batch) -> None:
-        encode = self._encode_record if self.options.list is None else to_json
-        self._buffer.add(batch.end, [*map(encode, batch.records)], batch.bytes)
+        options = self.options
+        writes = [*map(self._encode_record if options.list is None else to_json, batch.records)]
+        if (key := options.stream if options.list is None else options.list) is not None:
+            key = key if self.context.legacy else key.replace("{stream}", batch.stream)
+            writes = [(key, write[1] if options.list is None else write) for write in writes]
+        self._buffer.add(batch.end, writes, batch.bytes)
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records if self.options.list is None else ():
@@ -102,6 +110,8 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps = self._buffer.take_batches()
+        if self._has_changes:  # the log can be resumed only at a checkpoint
+            steps = [BufferedBatch(to.position, [write for step in steps for write in step.writes])]
         if not steps or not is_same_position(steps[-1].end, to.position):
             steps.append(BufferedBatch(to.position, []))
         async with self._connection as redis:
@@ -217,8 +227,8 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     def _queue_writes(self, pipeline: "Pipeline", writes: list[Any]) -> None:
         if self.options.list is not None:
-            if writes:
-                pipeline.rpush(self.options.list, *writes)
+            for key, group in itertools.groupby(writes, itemgetter(0)):
+                pipeline.rpush(key, *map(itemgetter(1), group))
         elif self.options.stream is not None:
             for key, fields in writes:
                 pipeline.xadd(key, fields, maxlen=self.options.max_length)

@@ -26,8 +26,16 @@ from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
 
 Table = dict[str, Any]
-TABLE_OPTIONS = {"sql": "table", "postgresql-changes": "table", "mongodb": "collection"}
+TABLE_OPTIONS = {
+    "sql": "table", "postgresql-changes": "table", "mysql-changes": "table",
+    "mongodb": "collection", "mongodb-changes": "collection",
+}  # fmt: skip
 """Plugin -> its option that names a table."""
+CHANGE_SOURCES = {
+    "postgres": "postgresql-changes", "postgresql": "postgresql-changes",
+    "mysql": "mysql-changes", "mariadb": "mysql-changes",
+}  # fmt: skip
+"""The scheme of an SQL database -> the source that follows its log."""
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines")
 
 
@@ -96,17 +104,20 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     name = re.sub(r"[^a-z0-9]+", "-", stem.lower())[:63].strip("-") or "copy"
     task: Table = {"name": name, "source": source, "sink": sink, "expect": {"records": 0}}
     if arguments.follow or arguments.keep_slot:
-        _check_follow(task, arguments)
+        _check_follow(task, arguments, address=connections["sink"].url)
     table = _select_tables(task, arguments, stem)
     if arguments.tables and sink["plugin"] == "sql" and (arguments.query or source["plugin"] not in TABLE_OPTIONS):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
-    _name_destination(sink, table, arguments, address=connections["sink"].url)
+    if arguments.follow and table == PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
+        task["combine_streams"] = True
+    else:
+        _name_destination(sink, table, arguments, address=connections["sink"].url)
     if arguments.key:
         sink["key"] = [column.strip() for columns in arguments.key for column in columns.split(",")]
     if arguments.incremental:
         task |= {"mode": "incremental", "incremental": {"field": arguments.incremental}}
     if arguments.follow:
-        _follow_source(task, keep_slot=arguments.keep_slot)
+        _follow_source(task, registry, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
@@ -122,31 +133,45 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     return draft
 
 
-def _check_follow(task: Table, arguments: CopyArguments) -> None:
-    """Raise UsageError unless `--follow` can keep this sink up to date."""
+def _choose_change_source(source: Table) -> str:
+    """Return the plugin that follows the log of a source; "" if there is none."""
+    if source["plugin"] == "mongodb":
+        return "mongodb-changes"
+    return CHANGE_SOURCES.get(urlsplit(source.get("url", "")).scheme, "") if source["plugin"] == "sql" else ""
+
+
+def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> None:
+    """Raise UsageError unless `--follow` can keep the sink at this address up to date."""
     if not arguments.follow:
         raise UsageError("--keep-slot needs --follow")
-    if task["source"]["plugin"] != "sql" or not task["source"].get("url", "").startswith("postgres"):
-        raise UsageError("--follow needs PostgreSQL as the source; for other sources, repeat a copy with --incremental")
-    if task["sink"]["plugin"] != "sql":
+    if not _choose_change_source(task["source"]):
         raise UsageError(
-            "--follow needs PostgreSQL, MySQL or SQLite as the sink, which show each change while the command runs; "
-            "for other sinks, run a task with the source postgresql-changes on a schedule"
+            "--follow needs PostgreSQL, MySQL, MariaDB or MongoDB as the source; for other sources, repeat a copy with "
+            "--incremental"
         )
+    if address == addresses.STANDARD_STREAM and task["sink"]["plugin"] != "jsonl":
+        raise UsageError("with --follow, standard output takes only JSON Lines; leave out --format")
+    if task["sink"]["plugin"] in FILE_PLUGINS and addresses.split_suffix(address)[0]:
+        raise UsageError("--follow adds a file for the changes of every few seconds; name a folder, such as lake/")
     for option in ("query", "incremental", "key"):
         if getattr(arguments, option):
             raise UsageError(f"--follow copies every change of whole tables, by their own keys; leave out --{option}")
 
 
-def _follow_source(task: Table, *, keep_slot: bool) -> None:
-    """Turn a copy of tables into a mirror of them."""
-    source = task["source"]
-    source |= {"plugin": "postgresql-changes", "idle_timeout": "never", "temporary_slot": not keep_slot}
-    source.setdefault("schema", "public")
-    source.pop("exclude", None)
-    if tables := [name for name, rule in task.pop("streams", {}).items() if not rule["skip"]]:
-        source["tables"] = tables
-    task["sink"]["on_delete"] = "delete"
+def _follow_source(task: Table, registry: Registry, *, keep_slot: bool) -> None:
+    """Turn a copy of tables into a mirror or a history of them."""
+    source, sink = task["source"], task["sink"]
+    if source["plugin"] == "sql":
+        source |= {"schema": schema} if (schema := source.get("schema") or find_default_schema(source)) else {}
+        source.pop("exclude", None)
+        if tables := [name for name, rule in task.pop("streams", {}).items() if not rule["skip"]]:
+            source["tables"] = tables
+    source |= {"plugin": _choose_change_source(source), "idle_timeout": "never"}
+    if source["plugin"] == "postgresql-changes":
+        source["temporary_slot"] = not keep_slot
+    if registry.get_sink(sink["plugin"]).mirrors_changes:
+        sink["on_delete"] = "delete"
+    task["mode"] = "incremental"
 
 
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:

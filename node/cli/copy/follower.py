@@ -36,11 +36,17 @@ class FollowDisplay(ProgressBars):
     """Prints each event once on standard error. A terminal also gets a line of status, which is kept up to date."""
 
     def __init__(
-        self, node: PrivateNode, *, is_terminal: bool, format_drop: Callable[[str], str] | None, continues: bool
+        self,
+        node: PrivateNode,
+        deliver_files: Callable[[], None],
+        *,
+        is_terminal: bool,
+        format_drop: Callable[[str], str] | None,
+        continues: bool,
     ) -> None:
         super().__init__((), is_shown=False)
         self._node, self._is_terminal, self._format_drop = node, is_terminal, format_drop
-        self._continues, self._stopped = continues, set[str]()
+        self._continues, self._stopped, self._deliver_files = continues, set[str](), deliver_files
         self._started, self._status_at = time.time(), time.monotonic()
         self._alerts, self._retried, self._loading = 0, "", set[str]()
         self.position = ChangePosition(log=None)
@@ -52,6 +58,7 @@ class FollowDisplay(ProgressBars):
         self._print_status("")
 
     def update(self, task: Task, retried: str) -> None:
+        self._deliver_files()
         written = task.run.records.written if task.run else 0
         for text in self._node.alerts[self._alerts :]:
             self._print_event(f"warning: {text}")
@@ -129,19 +136,25 @@ class Follower(Copier):
             self._finish_run(describe_with_streams(self._node.open_task()), "")
         finally:
             self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
-            if self._display is not None and not self._has_temporary_slot:
+            if self._display is not None and self._keeps_slot:
                 self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
 
     @property
     def _has_temporary_slot(self) -> bool:
         return bool(self._job.task.spec.source.get("temporary_slot"))
 
+    @property
+    def _keeps_slot(self) -> bool:
+        source = self._job.task.spec.source
+        has_slot = self._registry.get_source(source["plugin"]).format_release(source, "", "")
+        return bool(has_slot) and not self._has_temporary_slot
+
     async def _prepare_run(self) -> None:
         spec = self._job.task.spec
-        if not spec.source.get("table") and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
-            raise UsageError(
-                f"sink: the copies would be followed too; choose a schema, as in --sink-table copy.{PLACEHOLDER}"
-            )
+        is_single = spec.source.get("table") or spec.source.get("collection")
+        if not is_single and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
+            remedy = f"a schema, as in --sink-table copy.{PLACEHOLDER}" if "table" in spec.sink[0] else "another database"
+            raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
         await super()._prepare_run()
@@ -153,8 +166,9 @@ class Follower(Copier):
         format_drop = functools.partial(self._registry.get_source(source["plugin"]).format_release, source, "")
         self._display = self._display or FollowDisplay(
             self._node,
-            is_terminal=self._options.shows_progress,
-            format_drop=None if self._has_temporary_slot else format_drop,
+            self._deliver_files if self._job.spool else lambda: None,
+            is_terminal=self._options.shows_progress and not (self._job.spool and sys.stdout.isatty()),
+            format_drop=format_drop if self._keeps_slot else None,
             continues=self.result.resumed,
         )
         return self._display

@@ -22,7 +22,8 @@ from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
-from node.spec.streams import has_placeholder, narrow_spec
+from node.execution.change_rules import locate_change_sink
+from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
 from plugins.registry import Registry
 from state.facts import StreamPlan
 
@@ -87,6 +88,13 @@ class Exporter:
 def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[PluginTable]:
     """Return the sinks of one stream of the task. Raises Refused if it has several, and `name` is none of them."""
     streams = {stream.name: stream for stream in task.streams if stream.name}
+    spec = msgspec.convert(task.spec, TaskSpec)
+    if task.changes and not task.legacy:
+        tables = [locate_change_sink(spec, table, registry) for table in narrow_spec(spec, None, registry).sink]
+        if bool(name) != any(map(has_placeholder, tables)):
+            remedy = "a single table; leave out --stream" if name else "several tables; choose one with --stream"
+            raise build_refusal(409, "no-stream", f"the task has {remedy}")
+        return [fill_stream_name(table, name) for table in tables]
     if name not in streams and (name or streams):
         known = f"choose one with --stream: {', '.join([*streams][:50])}" if streams else "leave out --stream"
         what = f"no stream {name!r}" if name else "several streams"
@@ -95,7 +103,7 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
     if task.legacy or not (name or any(map(has_placeholder, sinks))):
         return sinks
     plan = StreamPlan(name, streams[name].label or "") if name else None
-    return narrow_spec(msgspec.convert(task.spec, TaskSpec), plan, registry).sink
+    return narrow_spec(spec, plan, registry).sink
 
 
 async def stream_export(

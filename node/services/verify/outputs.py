@@ -168,7 +168,7 @@ class SlotInspector:
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry
-        if state in ACTIVE_STATES or not any(_find_folder(registry, sink, spec) for sink in spec.sink):
+        if state in ACTIVE_STATES or _has_history(registry, reader) or not any(_find_folder(registry, sink, spec) for sink in spec.sink):
             return None
         folders = {
             folder: (stream, sink["plugin"])
@@ -234,7 +234,9 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
     """Describe the sinks of a task that may hold records, but that are not checked."""
     kinds = set()
     for sink in reader.effective.spec.sink:
-        if _find_folder(registry, sink, reader.effective.spec) is not None:
+        if registry.locate_output(sink) and _has_history(registry, reader):
+            kinds.add("folders with a history of changes")
+        elif _find_folder(registry, sink, reader.effective.spec) is not None:
             if reader.get_state()[0] in ACTIVE_STATES and reader.get_last_run_state():
                 kinds.add("folders into which a run is writing now")
         elif registry.locate_output(sink):
@@ -242,6 +244,12 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
         elif sink["plugin"] != "discard":
             kinds.add(f"{sink['plugin']} sinks")
     return kinds
+
+
+def _has_history(registry: Registry, reader: TaskReader) -> bool:
+    """The files of a history do not belong to the runs of its task."""
+    source = registry.find_source(reader.effective.spec.source["plugin"])
+    return source is not None and source.captures_changes and not reader.live_task.is_legacy
 
 
 def _find_folder(registry: Registry, sink: PluginTable, spec: TaskSpec) -> str | None:

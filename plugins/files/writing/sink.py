@@ -23,7 +23,7 @@ import functools
 import itertools
 import shutil
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from typing import IO, Annotated, Any, ClassVar, TypeVar
 
 import msgspec
@@ -72,6 +72,7 @@ from plugins.files.writing.copies import PublishedFiles
 from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.history import JOURNAL_TABLE, FileHistory
 from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_current_state, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
@@ -146,6 +147,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
+    routes_changes = True
     format = ""
 
     def __init__(self) -> None:
@@ -184,6 +186,10 @@ class FileSink(Sink[FileSinkOptionsT]):
                     [f"{TEMP_FOLDER}/{at}" for at in store.list_files(TEMP_FOLDER) if at.startswith(prefix)]
                 )
                 store.remove_folder(get_run_folder(run))
+
+    @classmethod
+    async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Sink:
+        return FileHistory(await create_sink(JOURNAL_TABLE), create_sink, is_shared=is_shared)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -270,6 +276,10 @@ class FileSink(Sink[FileSinkOptionsT]):
 
     async def shutdown(self) -> None:
         await asyncio.to_thread(self._close_stores)
+
+    async def use_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
+        """Call a function with the store of the folder as its first argument."""
+        return await self._call_store(function, self._store, *arguments, **keywords)
 
     async def _call_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Call a function that uses the store in a thread, and translate its disk errors."""

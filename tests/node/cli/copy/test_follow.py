@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import duckdb
 import pytest
 
 import collect_node
@@ -28,7 +29,7 @@ CHANGES = """
     DELETE FROM orders WHERE random() < 0.1; UPDATE orders SET total = total + 1 WHERE random() < 0.1;
     INSERT INTO orders SELECT max(id) + 1, 1, 'new' FROM orders; INSERT INTO tags SELECT max(id) + 1 FROM tags
 """
-LOG = Path("follow.log")
+LOG, OUTPUT = Path("follow.log"), Path("follow.out")
 
 
 def wait_for(condition: Callable[[], object]) -> None:
@@ -41,9 +42,9 @@ def wait_for(condition: Callable[[], object]) -> None:
 @contextlib.contextmanager
 def follow_source(*arguments: str, code: int = 0) -> Iterator[None]:
     """Run the block once the tables are loaded. Then press Ctrl-C, which a terminal sends to the whole group."""
-    with LOG.open("w") as log:
+    with LOG.open("w") as log, OUTPUT.open("w") as output:
         command = [*COMMAND, *arguments, "--follow"]
-        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=log, start_new_session=True)
+        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True)
     try:
         wait_for(lambda: "Following changes" in LOG.read_text() or child.poll() is not None)
         assert child.poll() is None, LOG.read_text()
@@ -129,11 +130,37 @@ def test_one_table_is_followed_into_sqlite(postgresql_logical: str) -> None:
     assert run_psql(shop, LEFT) == []
 
 
+def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str) -> None:
+    def read_tags() -> list[str]:
+        query = "SELECT id FROM 'lake/tags/*.parquet' WHERE id IS NOT NULL ORDER BY _sequence"
+        return [str(row[0]) for row in duckdb.connect().execute(query).fetchall()]
+
+    shop = create_database(postgresql_logical, SHOP)
+    assert run_copy(shop, "lake/").returncode == 0
+    for arguments in (["--yes"], [], ["--keep-slot", "--yes"], ["--keep-slot"]):
+        with follow_source(shop, "lake/", *arguments):
+            run_psql(shop, CHANGES)
+            wait_for(lambda: read_tags() == run_psql(shop, "TABLE tags ORDER BY id"))
+    assert "Continuing where the last call ended" in LOG.read_text()
+
+
+def test_standard_output_gets_the_changes_of_all_tables(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, SHOP)
+    for _ in range(2):
+        with follow_source(shop, "-"):
+            run_psql(shop, "INSERT INTO tags VALUES (7); UPDATE orders SET note = '' WHERE id = 1; DELETE FROM tags WHERE id = 7")
+            wait_for(lambda: '"delete"' in OUTPUT.read_text())
+        rows = [(row["_table"], row["_change"]) for row in map(json.loads, OUTPUT.read_text().splitlines())]
+        assert rows[-3:] == [("tags", "insert"), ("orders", "update"), ("tags", "delete")]
+        assert rows.count(("orders", "read")) == 3000
+    assert run_psql(shop, LEFT) == []
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("mysql://me@db/shop m.db --follow", "PostgreSQL as the source"),
-        ("postgresql://me@db/shop lake/ --follow", "SQLite as the sink"),
+        ("shop.db m.db --follow", "MongoDB as the source"),
+        ("postgresql://me@db/shop all.csv --follow", "name a folder"),
         ("postgresql://me@db/shop m.db --follow --incremental id", "leave out --incremental"),
         ("postgresql://me@db/shop m.db --keep-slot", "needs --follow"),
     ],

@@ -1,0 +1,311 @@
+"""Writes the changes of a database into one folder for each table, and makes them visible at each commit.
+
+    <folder>/<table>/changes-<n>-<id>~0000~start.ext   the changes of one commit
+    <folder>/_collect_changes/_commits/@changes/<n>    the journal. With a single table, it is in that table's folder
+
+The records of one commit are a *segment*. To the sink of each table, a segment is a run of its own, with an id that is
+never used again. A commit has three steps:
+
+1. The sinks of the tables commit the segment. Its files stay hidden.
+2. The next version of the journal is created, with the position in the log and the id of the segment. That is the
+   commit: of two writers only one can create it, and a segment that no version names is never published.
+3. The sinks of the tables publish the segment. If a crash prevents that, the next reader of the journal does it.
+"""
+
+import asyncio
+import contextlib
+import functools
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Erasure,
+    Field,
+    Permanent,
+    Position,
+    PositionMoved,
+    RunSummary,
+    Sink,
+    SinkContext,
+    SinkHistory,
+    types,
+)
+from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
+from collect_node.plugin.data import SinkContent
+from plugins.files.stores.store import FileStore
+from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
+from plugins.positions import is_same_position
+
+if TYPE_CHECKING:
+    from plugins.files.writing.sink import FileSink
+
+JOURNAL_TABLE = "_collect_changes"
+"""Stands for `{stream}` in the path of the journal. No source follows a table with this name."""
+JOURNAL_FOLDER = f"{COMMITS_FOLDER}/@changes"
+MAX_BUSY_TABLES = 8
+"""Tables that commit or publish at the same time."""
+_OPTIONAL_FIELDS = (Field(UNCHANGED, types.parse_type("list<text>")), Field(PREVIOUS_KEY, types.JSON))
+"""Few records have them. They are declared anyway, so that all files of a table have the same columns."""
+Result = TypeVar("Result")
+
+
+class RunEnd(msgspec.Struct, frozen=True):
+    """The last checkpoint of a run of the task."""
+
+    run: str = ""
+    position: Position = None
+    records: int = 0
+
+
+class Journal(msgspec.Struct, frozen=True, kw_only=True):
+    """One version of the journal.
+
+    Attributes:
+        log, replay: The last run that has followed the log, and the last that has replayed dead letters.
+        published: The generation and id of the last run of the task that has ended.
+        tables: Table -> the last generation that has written to its folder. "" stands for a folder that all share.
+        segment, pending: The id of the last segment, and table -> the records of each of its shards there.
+
+    """
+
+    version: int = 1
+    sequence: int = 0
+    generation: int = 0
+    log: RunEnd = RunEnd()
+    replay: RunEnd = RunEnd()
+    published: tuple[int, str] = (0, "")
+    tables: dict[str, int] = {}
+    segment: str = ""
+    pending: dict[str, list[int]] = {}
+
+
+@dataclass
+class SegmentShard:
+    """The records of one table in the open segment. A new column starts another shard, as a CSV header requires."""
+
+    sink: "FileSink[Any]"
+    fields: set[str] = field(default_factory=set)
+    records: int = 0
+
+
+def _list_versions(store: FileStore) -> list[str]:
+    return sorted(f"{JOURNAL_FOLDER}/{name}" for name in store.list_files(JOURNAL_FOLDER) if name.isdigit())
+
+
+def read_journal(store: FileStore) -> Journal:
+    while versions := _list_versions(store):
+        if (journal := load_record(store, versions[-1], Journal)) is not None:  # otherwise a newer one has replaced it
+            return journal
+    return Journal()
+
+
+def write_journal(store: FileStore, journal: Journal) -> bool:
+    """Create a version. Returns False if it is not the current one, because another node was faster."""
+    name = f"{JOURNAL_FOLDER}/{journal.sequence:012d}"
+    store.make_folder(JOURNAL_FOLDER)
+    if not store.create_exclusive(name, msgspec.json.encode(journal)):
+        return False
+    *older, current = _list_versions(store)  # its number may have been used and removed long ago
+    store.remove_files(older)
+    return current == name
+
+
+def discard_lost_segments(store: FileStore, *, before: str) -> None:
+    """Remove the segments that were never committed. The next publish then removes their hidden files."""
+    for folder in list_run_folders(store):
+        if "changes-" < (name := folder.rpartition("/")[2]) < before:
+            remove_stray_folder(store, name)
+
+
+async def _run_for_tables(tables: Iterable[str], action: Callable[[str], Awaitable[Result]]) -> list[Result]:
+    """Run an action for each table. All have ended when the first error is raised."""
+    turns = asyncio.Semaphore(MAX_BUSY_TABLES)
+
+    async def run_action(table: str) -> Result:
+        async with turns:
+            return await action(table)
+
+    results = await asyncio.gather(*map(run_action, tables), return_exceptions=True)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return cast("list[Result]", results)
+
+
+class FileHistory(Sink[Any]):
+    """`root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder."""
+
+    def __init__(self, root: "FileSink[Any]", create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
+        self._root, self._create_sink, self._is_shared = root, create_sink, is_shared
+        self.typed = root.typed  # type: ignore[misc]  # it depends on the format
+        self._shards: dict[str, list[SegmentShard]] = {}
+        self._tidied: set[str] = set()
+        self._segment = ""
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        await self._root.write_identity(context.task, "")  # claims the folder
+        self._context, self._journal = context, await self._recover_journal(context.task, context.generation)
+        journal, end = self._journal, _find_run_end(self._journal, context)
+        if (journal.generation, journal.log.run * context.changes) > (context.generation, context.run):
+            raise Permanent(f"run {context.run} was replaced by a newer one", code="superseded")
+        return Checkpoint(end.position, end.records)
+
+    async def write(self, batch: Batch) -> None:
+        if not (batch.records or batch.schema.fields):
+            return
+        names = {field.name for field in batch.schema.fields}
+        if not (table := "" if self._is_shared else batch.stream) and not self._is_shared:
+            raise Permanent(f"a record does not name its table; add the field {TABLE} to it", code="field")
+        if table not in self._shards or not names <= self._shards[table][-1].fields:
+            await self._open_shard(table, names)
+        shard = self._shards[table][-1]
+        fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in names))
+        await shard.sink.write(replace(batch, schema=replace(batch.schema, fields=fields)))
+        shard.records += len(batch.records)
+
+    async def _open_shard(self, table: str, fields: set[str]) -> None:
+        self._segment = self._segment or f"changes-{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
+        context, shards = self._context, self._shards.setdefault(table, [])
+        shards.append(SegmentShard(sink := await self._create_sink(table), fields.union(*(at.fields for at in shards))))
+        if not self._is_shared and self._journal.tables.get(table) != context.generation:
+            history = await sink.read_history(context.task)
+            if history.run and history.generation >= context.generation:
+                if await self._root.use_store(read_journal) != self._journal:
+                    raise PositionMoved(None)
+                remedy = "move that folder away, or choose another path"
+                raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
+        await sink.open(replace(context, run=self._segment, shard=_name_shard(len(shards) - 1), replaces=False))
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        journal, context = self._journal, self._context
+        if not is_same_position(expected, (end := _find_run_end(journal, context)).position):
+            raise PositionMoved(end.position)
+        await _run_for_tables(self._shards, self._commit_table)
+        pending = {table: [shard.records for shard in shards] for table, shards in self._shards.items()}
+        end = RunEnd(context.run, to.position, end.records + sum(map(sum, pending.values())))
+        if journal.generation != context.generation:
+            journal = replace(journal, generation=context.generation, log=RunEnd(), replay=RunEnd())
+        journal = replace(journal, log=end) if context.changes else replace(journal, replay=end)
+        tables = journal.tables | dict.fromkeys(pending, context.generation)
+        journal = replace(journal, sequence=journal.sequence + 1, tables=tables, segment=self._segment, pending=pending)
+        if not await self._root.use_store(write_journal, journal):
+            raise PositionMoved(None)
+        self._journal = journal
+        await self._close_shards()
+        await _run_for_tables(pending, functools.partial(self._publish_table, context.task, journal))
+
+    async def _commit_table(self, table: str) -> None:
+        for shard in self._shards[table]:
+            await shard.sink.commit(None, Checkpoint(1))
+
+    async def _publish_table(self, task: str, journal: Journal, table: str) -> None:
+        counts, generation = journal.pending[table], journal.generation
+        shards = [*map(_name_shard, range(len(counts)))]
+        async with self._borrow_sink(table) as sink:
+            await sink.publish(
+                RunSummary(task=task, run=journal.segment, generation=generation, shards=shards, records=sum(counts))
+            )
+            if table not in self._tidied:
+                self._tidied.add(table)
+                await sink.use_store(discard_lost_segments, before=journal.segment)
+
+    async def _recover_journal(self, task: str, generation: int | None = None) -> Journal:
+        """Read the journal and publish its last segment, unless a newer `generation` will replace that."""
+        journal = await self._root.use_store(read_journal)
+        if generation in (None, journal.generation):
+            await _run_for_tables(journal.pending, functools.partial(self._publish_table, task, journal))
+        return journal
+
+    async def publish(self, run: RunSummary) -> None:
+        """Record the end of the run. Its records are visible already."""
+        while (journal := await self._recover_journal(run.task)).published < (run.generation, run.run):
+            ended = replace(journal, sequence=journal.sequence + 1, published=(run.generation, run.run), pending={})
+            await self._root.use_store(write_journal, ended)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        return await self._replace_last_run(await self._root.read_history(task))
+
+    async def read_content(self, task: str) -> SinkContent:
+        content = await self._root.read_content(task)
+        return replace(content, history=await self._replace_last_run(content.history))
+
+    async def _replace_last_run(self, history: SinkHistory) -> SinkHistory:
+        """Name a run of the task in place of a segment."""
+        journal = await self._root.use_store(read_journal)
+        if not journal.sequence or history.generation > journal.generation:
+            return history
+        return replace(history, generation=journal.published[0], run=journal.published[1])
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await self._root.write_identity(task, identity)
+
+    async def take_over(self, task: str) -> None:
+        await self._root.take_over(task)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        async def verify_table(table: str) -> str:
+            async with self._borrow_sink(table) as sink:
+                is_gone = not (accept or table in journal.pending or (await sink.read_history(task)).run)
+                missing = "its folder is gone" if is_gone else await sink.verify_published(task, accept=accept)
+                return f"table {table}: {missing}" if missing and table else missing
+
+        journal = await self._root.use_store(read_journal)
+        return next(filter(None, await _run_for_tables(journal.tables, verify_table)), "")
+
+    async def verify_shards(
+        self,
+        context: SinkContext,
+        shards: Sequence[str],
+        *,
+        discard: bool,  # noqa: ARG002 -- nothing stays unpublished
+    ) -> Mapping[str, Position]:
+        end = _find_run_end(await self._root.use_store(read_journal), context)
+        return dict.fromkeys(shards if end.run else (), end.position)
+
+    async def erase_records(self, erasure: Erasure) -> int:
+        async def erase_table(table: str) -> int:
+            async with self._borrow_sink(table) as sink:
+                return await sink.erase_records(erasure)
+
+        tables = [""] if self._is_shared else (await self._root.use_store(read_journal)).tables
+        return sum(await _run_for_tables(tables, erase_table))
+
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        journal = await self._root.use_store(read_journal)
+        return [f"the journal in {self._root.options.path}"] * erasure.occurs_in_checkpoint(journal.log.position, None)
+
+    @contextlib.asynccontextmanager
+    async def _borrow_sink(self, table: str) -> AsyncIterator["FileSink[Any]"]:
+        sink = await self._create_sink(table)
+        try:
+            yield sink
+        finally:
+            await sink.shutdown()
+
+    async def _close_shards(self) -> None:
+        tables, self._shards, self._segment = self._shards, {}, ""
+        for shards in tables.values():
+            for shard in shards:
+                await shard.sink.shutdown()
+
+    async def shutdown(self) -> None:
+        try:
+            await self._close_shards()
+        finally:
+            await self._root.shutdown()
+
+
+def _find_run_end(journal: Journal, context: SinkContext) -> RunEnd:
+    ends = (journal.log, journal.replay) if journal.generation == context.generation else ()
+    return next((end for end in ends if end.run == context.run), RunEnd())
+
+
+def _name_shard(index: int) -> str:
+    return f"{index:04d}"
