@@ -103,7 +103,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         yield Text(f"{ui.ref}: asking…", style="bright_black")
         return
     row = view.build_task_row(task, snapshot.node_names)
-    lag = "" if task.lag_s is None else f"   lag {view.format_duration(task.lag_s)}"
+    lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
     facts = {
         "state": render_state(row.state),
         "progress": render_bar(row.progress, 40),

@@ -300,10 +300,27 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         eta=format_duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
         note="; ".join(
-            filter(None, (letters, _format_task_remark(task) or task.reason or (run.error if run else None)))
+            filter(
+                None,
+                (
+                    format_change_lag(task),
+                    letters,
+                    _format_task_remark(task) or task.reason or (run.error if run else None),
+                ),
+            )
         ),
         trouble=_classify_task_trouble(task),
     )
+
+
+def format_change_lag(task: Task) -> str:
+    """Say how far a task is behind the log of its source, and how many tables do not follow it."""
+    if (changes := task.changes) is None or changes.lag_s is None:
+        return ""
+    seconds = f"{changes.lag_s:.1f} s" if changes.lag_s < 60 else format_duration(changes.lag_s)
+    size = [] if changes.lag_bytes is None else [f"{format_number(changes.lag_bytes)} bytes"]
+    tables = [format_counts(table.state for table in changes.tables)] if changes.tables else []
+    return ", ".join([f"lag {seconds}", *size, *tables])
 
 
 def _classify_task_trouble(task: Task) -> str:

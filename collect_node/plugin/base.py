@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from collect_node.plugin.changes import ChangeContext, ChangePreview
+from collect_node.plugin.changes import ChangeContext, ChangePreview, SlotSize
 from collect_node.plugin.context import PluginContext, Roots
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import (
@@ -244,6 +244,10 @@ class Source(Plugin[OptionsT]):
         `owner`: that of `ChangeContext`. `slot`: the "slot" in the last `ChangePosition.origin`, or "". It is only
         called if `format_release` returns a text, and may be called again.
         """
+
+    async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
+        """Ask how much log the server keeps for a task; None if it keeps none. Called like `release`."""
+        return None
 
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:

@@ -98,6 +98,17 @@ class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str] = []
 
 
+class SlotSize(msgspec.Struct, frozen=True):
+    """The bytes of log that a replication slot has not read, and those that the server keeps for it.
+
+    `at`: when they were measured, in seconds since the epoch.
+    """
+
+    unread: int
+    retained: int
+    at: float
+
+
 class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How far the copy of one table is.
 

@@ -138,9 +138,11 @@ class ChangeStatus(msgspec.Struct, kw_only=True):
     """How far a task with change data capture is.
 
     - `lag_s`: the seconds by which the copy is behind the source. It grows while the task does not run.
-    - `lag_bytes`: the same in bytes of the log, as measured at the last checkpoint.
+    - `lag_bytes`: the same in bytes of the log, as measured at the last checkpoint, or at the replication slot.
     - `slot`: the replication slot that makes the source keep its log, if there is one.
     - `streaming`, `tables`: the number of tables that follow the log, and all other tables.
+    - `retained_bytes`: the bytes of log that the source keeps for the replication slot.
+    - `dead_letters`: table -> the number of its dead letters.
     """
 
     lag_s: float | None = None
@@ -148,6 +150,8 @@ class ChangeStatus(msgspec.Struct, kw_only=True):
     slot: str | None = None
     streaming: int = 0
     tables: list[ChangeTable] = []
+    retained_bytes: int | None = None
+    dead_letters: dict[str, int] = {}
 
 
 class Task(msgspec.Struct, kw_only=True):

@@ -327,10 +327,9 @@ def format_task(task: Task, names: NodeNames) -> str:
     if task.legacy:
         head["output"] = "types, keys and layout as in version 1.0.0, until `collect run --full-refresh`"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
-    if task.changes and task.changes.tables:
-        lines = (
-            f"table {at.name} is {at.state}" + (f": {at.reason}" if at.reason else "") for at in task.changes.tables
-        )
+    if (changes := task.changes) and (changes.tables or changes.dead_letters):
+        lines = [f"table {at.name} is {at.state}" + (f": {at.reason}" if at.reason else "") for at in changes.tables]
+        lines += [f"table {name} has {format_count(n, 'dead letter')}" for name, n in changes.dead_letters.items()]
         return "\n".join([pairs, "", *map(sanitize_text, lines)])
     return f"{pairs}\n\n{format_streams(task.streams)}" if task.streams else pairs
 
@@ -339,10 +338,11 @@ def _describe_changes(changes: ChangeStatus | None) -> dict[str, str | None]:
     """The lag behind the log takes the place of the time since the last run."""
     if changes is None:
         return {}
-    size = "" if changes.lag_bytes is None else f", {changes.lag_bytes:,} bytes at the last checkpoint"
+    size = "" if changes.lag_bytes is None else f", {changes.lag_bytes:,} bytes"
+    kept = "" if changes.retained_bytes is None else f", keeps {changes.retained_bytes:,} bytes of log"
     return {
         "lag": None if changes.lag_s is None else f"{changes.lag_s:,.1f} s{size}",
-        "replication slot": changes.slot,
+        "replication slot": changes.slot and changes.slot + kept,
         "tables streaming": f"{changes.streaming:,} of {changes.streaming + len(changes.tables):,}",
     }
 

@@ -1,12 +1,13 @@
 """The tables and the lag of a task that captures changes. They are read from the position of its only shard."""
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
-from collect_node.plugin.changes import ChangePosition
+from collect_node.plugin.changes import ChangePosition, SlotSize
 from collect_node.schema.tasks import ChangeStatus, ChangeTable
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.task import LiveTask
@@ -16,32 +17,36 @@ CHECKPOINT_SECONDS = 15.0
 """A healthy shard reports a checkpoint within this time, even if the source is idle."""
 
 
-def find_change_position(task: LiveTask) -> ChangePosition | None:
-    """Return the latest checkpoint. None if there is none yet, or if the task does not capture changes."""
+def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None:
+    """Return the latest checkpoint of one run or of all. None if there is none, or the task captures no changes."""
     spec = task.effective.spec
     if spec.mode != "incremental" or spec.incremental is not None:
         return None
-    position = next((at for at in _list_positions(task) if at is not None), None)
+    position = next((at for name, at in _list_positions(task) if at is not None and run in ("", name)), None)
     if isinstance(position, dict) and position.keys() >= {"log", "step", "at"}:
         with contextlib.suppress(msgspec.ValidationError):  # another source may have the same keys
             return msgspec.convert(position, ChangePosition)
     return None
 
 
-def _list_positions(task: LiveTask) -> Iterator[Any]:
-    """Yield the positions of the task's runs, the newest first."""
+def _list_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
+    """Yield the ids and positions of the task's runs, the newest first."""
     if task.run is not None and "0" in task.run.shards:
-        yield task.run.shards["0"].position
+        yield task.run.name, task.run.shards["0"].position
     for name in sorted(task.facts.runs.keys() - task.replay_runs, reverse=True):
         run = task.facts.runs[name]
         if run.plans:  # the source has several shards
             return
         if shard := run.ended.get("0") or merge.merge_live_shards(run).get("0"):
-            yield shard.position
-    yield find_cursor(task, task.effective.generation)
+            yield name, shard.position
+    yield "", find_cursor(task, task.effective.generation)
 
 
-def describe_changes(task: LiveTask, wall_ms: int) -> ChangeStatus | None:
+def is_cancelled(task: LiveTask) -> bool:
+    return task.desired.cancelled_at >= max((request.revision for request in task.desired.requests), default=0)
+
+
+def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None) -> ChangeStatus | None:
     """Describe how far the copy is. A cancelled task has neither a lag nor a replication slot."""
     if (position := find_change_position(task)) is None:
         return None
@@ -51,8 +56,11 @@ def describe_changes(task: LiveTask, wall_ms: int) -> ChangeStatus | None:
         if state.status or state.load
     ]
     status = ChangeStatus(streaming=len(position.tables) - len(tables), tables=tables)
-    if task.desired.cancelled_at < max((request.revision for request in task.desired.requests), default=0):
+    if merge.collect_letter_ids(task.facts):
+        status.dead_letters = dict(Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)))
+    if not is_cancelled(task):
         status.lag_s = round(position.lag + max(0, wall_ms / 1000 - position.at - CHECKPOINT_SECONDS), 3)
-        status.lag_bytes = position.lag_bytes
+        status.lag_bytes = size.unread if size and size.at > position.at else position.lag_bytes
+        status.retained_bytes = size.retained if size else None
         status.slot = None if task.effective.spec.source.get("temporary_slot") else position.origin.get("slot")
     return status

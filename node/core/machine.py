@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
+from collect_node.plugin.changes import SlotSize
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, negotiate_protocol
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
@@ -24,7 +25,7 @@ from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
 from node.spec.effective import validate_fact
-from sharding.ids import parse_task_id
+from sharding.ids import TaskId, parse_task_id
 from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, Token
 from sharding.placement import Candidate, Placement
 from sharding.slots import DEFAULT_REGION, SLOTS, is_valid_slot, make_slot
@@ -79,6 +80,8 @@ class Core:
         self.me = me
         self.boot = boot
         self.config = config
+        self.slot_sizes: dict[TaskId, SlotSize | None] = {}
+        """The replication slots of the tasks that this node stewards, as last measured. They are only displayed."""
         self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
         sync = SyncSchedule(me, config.far_interval)

@@ -330,7 +330,7 @@ class TaskReader:
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
             legacy=self.live_task.is_legacy,
-            changes=describe_changes(self.live_task, self.wall_ms),
+            changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),
             warnings=[self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits],
         )
 

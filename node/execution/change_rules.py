@@ -3,15 +3,12 @@ key.
 """
 
 import functools
-from collections.abc import Sequence
 
-import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Effect, Sink
-from collect_node.plugin.changes import ChangeContext, ChangePosition, TableRules
+from collect_node.plugin.changes import ChangeContext, TableRules
 from collect_node.schema.spec import PluginTable, TaskSpec
-from collect_node.schema.tasks import Shard
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from plugins.registry import PluginRegistry
@@ -43,6 +40,10 @@ def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegis
     return streams.add_subfolder(table, registry.get_sink(table["plugin"]))
 
 
+def _writes_files(table: PluginTable, registry: PluginRegistry) -> bool:
+    return registry.get_sink(table["plugin"]).locate_output(str(table.get("path"))) is not None
+
+
 def format_owner(task: str, created_ms: int | None) -> str:
     """Return the `ChangeContext.owner` of the task with this id."""
     return f"{task} {created_ms or ''}"
@@ -53,7 +54,8 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     sinks, mirrors = [registry.get_sink(table["plugin"]) for table in spec.sink], holds_mirror(spec, registry)
     flushes = mirrors and all(sink.flush is not Sink.flush for sink in sinks)
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
-    files = [locate_change_sink(spec, table, registry) for table in spec.sink if registry.locate_output(table)]
+    files = [locate_change_sink(spec, table, registry) for table in spec.sink if _writes_files(table, registry)]
+    keeps_files = bool(files) and not spec.expect.consumed
 
     @functools.cache
     def get_rules(name: str) -> TableRules:
@@ -71,15 +73,9 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         mirrors=mirrors,
         whole_transactions=flushes,
         exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),
-        starts_over=job.generation > 0,
+        starts_over=job.generation > 0 and (job.legacy or not keeps_files),
         named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
         get_rules=get_rules,
-        commit_seconds=FILE_COMMIT_SECONDS if files and not spec.expect.consumed else ChangeContext().commit_seconds,
+        commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,
         interleaves_tables=not any(map(streams.has_placeholder, files)),
     )
-
-
-def read_change_position(shards: Sequence[Shard]) -> ChangePosition | None:
-    """Return the last checkpoint of a run that captures changes; None if it has none yet."""
-    position = shards[0].position if shards else None
-    return msgspec.convert(position, ChangePosition) if isinstance(position, dict) and "log" in position else None

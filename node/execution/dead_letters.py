@@ -29,9 +29,9 @@ from collect_node.plugin import (
     Rejected,
     Source,
 )
+from collect_node.plugin.changes import TABLE
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
-from collect_node.plugin.changes import TABLE
 from node.core.protocol.jobs import DeadLetter
 from node.execution.letter_types import encode_types, restore_types
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates

@@ -78,7 +78,10 @@ class TaskInspector:
         finally:
             await source.shutdown()
         shared, streams = await self._inspect_sink(plugins, 0), []
-        table, is_folder = locate_change_sink(plugins.spec, shared.table, plugins.registry), not changes.interleaves_tables
+        table, is_folder = (
+            locate_change_sink(plugins.spec, shared.table, plugins.registry),
+            not changes.interleaves_tables,
+        )
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
             return {"streams": [InspectedStream(name="", sinks=[shared])], "warnings": preview.warnings}
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):

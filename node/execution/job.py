@@ -2,7 +2,8 @@
 
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
-records, "erase" deletes records from a sink, and "release" drops a replication slot; they belong to no run.
+records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size; they
+belong to no run.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -151,8 +152,8 @@ class JobRun:
                     self._step = inspector.step
             case "erase":
                 return {"state": "done", "notes": await self._erase_records()}
-            case "release":
-                return await self._release_source()
+            case "release" | "measure":
+                return await self._handle_slot()
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
@@ -192,13 +193,14 @@ class JobRun:
             finally:
                 await source.shutdown()
 
-    async def _release_source(self) -> dict[str, Any]:
+    async def _handle_slot(self) -> dict[str, Any]:
         source = await self.plugins.create_source()
         try:
-            await source.release(self.job.notes["owner"], self.job.notes["slot"])
+            handle = source.release if self.job.key.kind == "release" else source.measure_slot
+            size = await handle(self.job.notes["owner"], self.job.notes["slot"])
         finally:
             await source.shutdown()
-        return {"state": "done"}
+        return {"state": "done", "notes": {"size": msgspec.to_builtins(size)}}
 
     async def _erase_records(self) -> dict[str, Any]:
         """Delete records from one sink. The job's `notes` hold its index and the erasure.

@@ -212,7 +212,7 @@ class JobPlugins:
     @property
     def _follows_log(self) -> bool:
         """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
-        return (self.registry.find_source(self.source) or Source).captures_changes
+        return self.spec.mode == "incremental" and self.registry.get_source(self.source).captures_changes
 
     async def _initialize_sink(self, table: Mapping[str, Any]) -> Sink:
         plugin_class, context = self._prepare_sink_table(table)

@@ -133,10 +133,8 @@ def _measure_task(task: Task) -> Iterator[Metric]:
     if changes := task.changes:
         values |= {
             "change_lag_seconds": ("Time by which change data capture is behind its source.", changes.lag_s),
-            "change_lag_bytes": (
-                "Bytes of the source's log that were unread at the last checkpoint.",
-                changes.lag_bytes,
-            ),
+            "change_lag_bytes": ("Bytes of the source's log that are unread.", changes.lag_bytes),
+            "slot_retained_bytes": ("Bytes of log that the source keeps for the task.", changes.retained_bytes),
         }
     if run is not None:
         values |= {

@@ -52,7 +52,9 @@ def check_streams(
                 _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, _MIXED, remedy=remedy)
-            elif separate and source.captures_changes and not (is_file or sink.separates_streams or sink.stream_options):
+            elif (
+                separate and source.captures_changes and not (is_file or sink.separates_streams or sink.stream_options)
+            ):
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
                 problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
             elif not separate and not label:

@@ -20,6 +20,8 @@ _NEW_OPTIONS: dict[str, dict[str, tuple[str, ...]]] = {
     },
     "sink": {"csv": ("compact",), "jsonl": ("compact",), "parquet": ("compact",), "mongodb": ("timeout",)},
 }  # fmt: skip
+_CHANGE_SOURCES = ("postgresql-changes", "mysql-changes", "mongodb-changes")
+"""Version 1.0.0 lacks the first, and keeps other positions for the others."""
 _PLAIN_WORDS = re.compile(r"boolean|date|instant|integer|json|number|text")
 _SQL_WORDS = re.compile(r"(boolean|integer|decimal|number|text|date|time|datetime|timestamp|binary|json)(\(.*)?")
 _OLD_TYPE_WORDS = {
@@ -37,6 +39,8 @@ def list_new_features(spec: TaskSpec) -> Iterator[str]:
     yield from _list_new_options("source", spec.source, "/source")
     if spec.source["plugin"] == "mongodb" and "collection" not in spec.source:
         yield "/source"
+    elif spec.source["plugin"] in _CHANGE_SOURCES:
+        yield "/source/plugin"
     for index, table in enumerate(spec.transform):
         yield from _list_new_options("transform", table, f"/transform/{index}")
     for pointer, table in _list_sinks(spec):

@@ -433,7 +433,10 @@ class LogFollower:
     def _add_batch(self, table: str, load: str, records: Sequence[Record], schema: Schema, action: Any = "") -> Batch:
         """Add a batch to the window. Later changes of its table need a new one."""
         if table not in self._schemas or self._schemas[table][0] is not schema:
-            self._schemas[table] = schema, build_record_schema(schema, mirrors=self._task.mirrors, is_numbered=self._is_numbered)
+            self._schemas[table] = (
+                schema,
+                build_record_schema(schema, mirrors=self._task.mirrors, is_numbered=self._is_numbered),
+            )
             self._open = {key: batch for key, batch in self._open.items() if key[0] != table}
         self._open.pop((table, load), None)
         refreshes = bool(load) and self._position.tables[table].refreshes

@@ -17,7 +17,7 @@ from typing import Annotated, Any, NamedTuple, Self, cast
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectError, Permanent, PluginContext, PositionMoved, Schema
-from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview
+from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
 from plugins.sql import pgoutput, postgresql_catalog, relation
@@ -117,6 +117,11 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             raise Permanent("another task has created it, and may still need it", code="source-changed")
         async with self.borrow_connection() as db:
             await self._name_slot(owner).drop(db)
+
+    async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
+        async with self.borrow_connection() as db:
+            rows = await db.fetch_rows(_SLOT_SIZE, slot or _derive_slot_name(owner))
+        return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
 
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
@@ -431,6 +436,9 @@ def _format_lsn(lsn: int) -> str:
     return f"{lsn >> 32:X}/{lsn & 0xFFFF_FFFF:X}"
 
 
+_SLOT_SIZE = f"""
+SELECT greatest(0, pg_current_wal_lsn() - confirmed_flush_lsn), pg_current_wal_lsn() - restart_lsn
+FROM pg_replication_slots WHERE slot_name = {PLACEHOLDER} AND restart_lsn IS NOT NULL"""
 _WRITERS = f"""
 SELECT virtualtransaction FROM pg_locks
 WHERE relation = ANY({PLACEHOLDER}::oid[]) AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND granted

@@ -20,7 +20,13 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from collect_node import ProblemError, RunFailed
-from tests.integration.test_postgresql_changes import BANK, Replication, connect, generate_transaction, start_replication
+from tests.integration.test_postgresql_changes import (
+    BANK,
+    Replication,
+    connect,
+    generate_transaction,
+    start_replication,
+)
 from tests.integration.test_postgresql_changes import task as task  # noqa: PLC0414 -- a fixture
 from tests.scenarios.mesh import fetch_shards, wait_until
 from tests.servers import open_bucket
@@ -98,7 +104,7 @@ async def test_each_table_gets_a_folder(task: Replication, suffix: str) -> None:
     await task.client.run("follow", full_refresh=True, timeout=120)
     records = read_files(folder, suffix)
     assert list_differences(task, records) == []
-    assert {record["_change"] for record in records} == {"reload", "read"}
+    assert {record["_change"] for record in records} == {"read"}
 
 
 async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: str, tmp_path: Path) -> None:
@@ -140,7 +146,7 @@ async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: s
 
 async def test_a_bucket_holds_a_history(task: Replication, s3: str, tmp_path: Path) -> None:
     name, keys = uuid.uuid4().hex, {"access_key": "me", "secret_key": {"secret": "S3"}}
-    await task.client.set_secret("S3", "secret")
+    await task.client.request("PUT", "/v1/secrets/S3", object, json={"value": "secret"})
     sink = {"plugin": "parquet", "path": f"s3://files/{name}", "s3": {"endpoint": s3, **keys}}
     await task.run_task(SMALL_BANK, sink=sink)
     await task.run_task(generate_workload("s3"))
@@ -185,7 +191,9 @@ async def test_rabbitmq_gets_a_queue_for_each_table(task: Replication, rabbitmq:
         channel = await connection.channel()
         for table in COLUMNS:
             await channel.queue_declare(f"{prefix}.{table}")
-        await task.run_task(SMALL_BANK, sink={"plugin": "rabbitmq", "url": rabbitmq, "routing_key": f"{prefix}.{{stream}}"})
+        await task.run_task(
+            SMALL_BANK, sink={"plugin": "rabbitmq", "url": rabbitmq, "routing_key": f"{prefix}.{{stream}}"}
+        )
         await task.run_task(generate_workload("amqp"))
         for table in COLUMNS:
             while body := (await channel.basic_get(f"{prefix}.{table}", no_ack=True)).body:

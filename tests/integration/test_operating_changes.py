@@ -16,6 +16,7 @@ from node.cli.show import format_task
 from tests.integration.test_postgresql_changes import Replication, start_replication
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.test_settings import change_settings
+from tui.view import build_task_row
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v int); INSERT INTO {name} VALUES (1, 1);" for name in "ab")
@@ -125,6 +126,25 @@ async def test_a_paused_task_shows_its_tables_and_raises_an_alert(task: Replicat
         return any(at.rule == "replication_slot" and slot in at.examples[0].text for at in await client.list_alerts())
 
     await wait_until(find_alert, "the alert", 120, 0.5)
+    await task.change_source("INSERT INTO a SELECT generate_series(100, 50000)")
+    grown = await wait_for_task(task, lambda now: now.changes and (now.changes.lag_bytes or 0) > 2_000_000)
+    assert re.search(r"keeps [\d,]{9,} bytes of log", format_task(grown, {}))
+    assert re.match(r"lag .+, .+ bytes, .*stopped", build_task_row(grown, {}).note)
+
+
+async def test_a_slot_is_noticed_before_the_first_checkpoint(task: Replication) -> None:
+    await change_settings(task.client, {"alerts.slot_lag": 1, "alerts.wait": 1})
+    with pytest.raises(RunFailed, match="no table 'typo'"):
+        await task.run_task(TABLES, streams={"typo": {"skip": True}})
+
+    async def find_alert() -> bool:
+        return any(at.rule == "replication_slot" for at in await task.client.list_alerts())
+
+    await wait_until(find_alert, "the alert", 120, 0.5)
+    await change_settings(task.client, {"retention.default:follow": {"tasks": 1}})
+    assert "replication slot" in str(await task.client.request("POST", "/v1/retention", object, json={}))
+    await task.client.delete_task("follow")
+    assert list_remains(task) == []
 
 
 async def test_dead_letters_are_not_replayed_into_a_mirror(task: Replication) -> None:
@@ -133,6 +153,7 @@ async def test_dead_letters_are_not_replayed_into_a_mirror(task: Replication) ->
     with pytest.raises(RunFailed, match="--full-refresh --stream") as failure:
         await task.run_task("UPDATE a SET v = 10")
     assert "--dead-letters" not in str(failure.value)
+    assert "table a has 1 dead letter" in format_task(await task.client.get_task("follow"), {})
     with pytest.raises(ProblemError, match=r"newer rows.*--full-refresh --stream"):
         await task.client.control_task("follow", "retry", {"dead_letters": True})
     await task.change_source("UPDATE a SET v = 9")

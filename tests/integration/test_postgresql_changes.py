@@ -311,7 +311,7 @@ async def test_a_trial_creates_nothing_and_only_the_first_run_warns(task: Replic
     sample = await task.client.request("POST", "/v1/tasks/try", Sample, body=json.dumps(spec).encode())
     assert len(sample.records) == 5
     assert "max_slot_wal_keep_size" in sample.warnings[0]
-    assert "set a schedule" in sample.note
+    assert "set a schedule" not in sample.note
     slots = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
     assert task.source.fetch_rows(f"{slots} UNION ALL SELECT pubname FROM pg_publication") == []
     for warns in (True, False):

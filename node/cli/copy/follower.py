@@ -18,8 +18,8 @@ from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, describe_sink
 from node.cli.failures import UsageError
+from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
-from node.execution.change_rules import read_change_position
 from node.spec.streams import PLACEHOLDER, fill_stream_name
 
 STATUS_SECONDS = 60.0
@@ -65,7 +65,7 @@ class FollowDisplay(ProgressBars):
         if retried and retried != self._retried:
             self._print_event(f"retrying: {retried}")
         self._alerts, self._retried = len(self._node.alerts), retried
-        if (position := read_change_position(self._node.open_task().list_shards(None, slice(1)))) is not None:
+        if (position := find_change_position(self._node.open_task().live_task)) is not None:
             self._warn_about_slot(position)
             if position.at >= self._started:
                 self.position = position
@@ -153,7 +153,9 @@ class Follower(Copier):
         spec = self._job.task.spec
         is_single = spec.source.get("table") or spec.source.get("collection")
         if not is_single and locate_endpoint(spec.source) == locate_endpoint(spec.sink[0]):
-            remedy = f"a schema, as in --sink-table copy.{PLACEHOLDER}" if "table" in spec.sink[0] else "another database"
+            remedy = (
+                f"a schema, as in --sink-table copy.{PLACEHOLDER}" if "table" in spec.sink[0] else "another database"
+            )
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
@@ -177,7 +179,7 @@ class Follower(Copier):
         assert self._display is not None
         known, rows = len(self.result.tables), self.result.rows
         super()._finish_run(task, code)
-        position = read_change_position(self._node.open_task().list_shards(None, slice(1))) or self._display.position
+        position = find_change_position(self._node.open_task().live_task) or self._display.position
         sink = self._job.task.spec.sink[0]
         self.result.tables[known:] = [
             CopiedTable(

@@ -90,7 +90,7 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
     load = {key: value for key, value in table.items() if key != "steps"}  # a corrected step keeps the state
     folder = files.locate_state_folder() / "copies" / files.hash_value(load)
-    if any(sink.get("path") == addresses.STANDARD_STREAM for sink in sinks) and not _continues(table):
+    if any(sink.get("path") == addresses.STANDARD_STREAM for sink in sinks) and not _continues_output(table):
         folder = scratch / folder.name  # what was printed cannot be continued
     spool = folder / "output"
     if piped and isinstance(source, dict):
@@ -194,7 +194,7 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     return files.to_node_path(files.locate_work_file(path) if is_single else path)
 
 
-def _continues(table: Table) -> bool:
+def _continues_output(table: Table) -> bool:
     """Check whether each call adds to the output of the one before: it has a cursor, or follows a log without end."""
     source = table.get("source")
     return "incremental" in table or (isinstance(source, dict) and _follows_log(source))
@@ -206,7 +206,7 @@ def _follows_log(source: Table) -> bool:
 
 def _redirect_output(table: Table, sink: Table, spool: Path) -> None:
     """Let the sink write into the spool, which is printed when the run has succeeded."""
-    if not _continues(table):
+    if not _continues_output(table):
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
     elif sink["plugin"] == "jsonl":
         sink["path"] = files.to_node_path(spool)

@@ -15,18 +15,18 @@ from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
 from node.problems import Refused
 from node.service import ServiceHost
+from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.raised import PluginAlerts
-from node.services.alerts.settings import RULES, SLOT_LAG, WAIT
+from node.services.alerts.settings import RULES, WAIT
 from node.services.alerts.stalls import StallDetector
 from node.services.alerts.symptoms import (
     MAX_TEXT_LENGTH,
     Symptom,
     find_dead_letters,
-    find_slot_lag,
     find_symptoms,
     group_symptoms,
 )
-from sharding.ids import TaskId, parse_task_id
+from sharding.ids import TaskId
 from state import merge
 from state.ledger import Ledger
 
@@ -44,6 +44,7 @@ class SymptomScanner:
     def __init__(self, host: ServiceHost) -> None:
         self._host, self._core = host, host.core
         self.raised, self.stalls = PluginAlerts(host), StallDetector(host)
+        self.changes = ChangeWatcher(host)
         self.groups: list[AlertGroup] | None = None
         self._lagging: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
@@ -58,7 +59,7 @@ class SymptomScanner:
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
                 spent, began = spent + took, time.thread_time()
-        self.groups = group_symptoms(all_symptoms, silences)
+        self.groups = group_symptoms([*all_symptoms, *self.changes.list_symptoms()], silences)
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
 
     def list_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
@@ -84,7 +85,6 @@ class SymptomScanner:
         """Yield the symptoms in small steps, so that the caller can let other work run in between."""
         settings, scheduler = self._host.settings, self._core.scheduler
         rules, linger = settings.get_all_values(RULES), 3 * settings.get(WAIT) + 3
-        slot_lag = settings.get(SLOT_LAG)
         behind: dict[str, list[TaskLag]] = {}
         # Not `scheduler.owned_slots`: it lacks the slots whose tasks are all in the archive.
         for slot, ledger in list(self._core.replicator.ledgers.items()):
@@ -97,7 +97,7 @@ class SymptomScanner:
                 watched = task.facts.runs or task.scheduled or task.effective.spec.expect.deadline
                 yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
-                yield list(find_slot_lag(task, now_ms=read_wall_ms(), limit=slot_lag)) if task.facts.runs else []
+                self.changes.watch_task(task)
             yield from self._scan_ended_tasks(ledger, frozenset(live))
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
@@ -119,35 +119,32 @@ class SymptomScanner:
     def _check_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run.
 
-        A task whose replication slot is behind is checked for as long as that lasts.
+        The first check of a slot also finds the older tasks that have captured changes.
         """
-        since, slot_lag = read_wall_ms() - RECENT_END_MS, self._host.settings.get(SLOT_LAG)
-        known = self._ended.get(ledger.slot, (None, []))[1]
-        lagging = {parse_task_id(at.example.task or "") for at in known if at.rule == "replication_slot"}
-        for batch, holder in self._list_batches(ledger, since, {task.batch for task in lagging if task}):
+        since = read_wall_ms() - RECENT_END_MS
+        for batch, holder in self._list_batches(ledger, since if ledger.slot in self._ended else 0):
             entry = holder.batches[batch]
             for index, task in list(entry.tasks.items()):
                 facts = (fact for run in task.runs.values() for fact in run.facts.values())
                 has_ended = (batch, index) not in live and index in entry.present and batch in holder.batches
                 is_recent = has_ended and any(f.finished_ms > since and (entry.name or f.error) for f in facts)
                 symptoms: list[Symptom] = []
-                is_lagging = (ledger.slot, batch, index) in lagging
-                if is_recent or (has_ended and (is_lagging or merge.collect_letter_ids(task))):
+                shards = (shard for run in task.runs.values() for shard in run.ended.values())
+                has_log = any(isinstance(shard.position, dict) and "log" in shard.position for shard in shards)
+                if is_recent or (has_ended and (has_log or merge.collect_letter_ids(task))):
                     task_id = TaskId(ledger.slot, batch, index)
                     live_task = TaskReader(self._core, task_id, read_wall_ms(), holder).live_task
                     symptoms += find_dead_letters(live_task)
-                    symptoms += find_slot_lag(live_task, now_ms=read_wall_ms(), limit=slot_lag)
+                    self.changes.watch_task(live_task)
                     symptoms += find_symptoms(live_task, {}, now_ms=read_wall_ms(), linger=0) if is_recent else ()
                 yield symptoms
 
-    def _list_batches(self, ledger: Ledger, since_ms: int, watched: set[str]) -> Iterator[tuple[str, Ledger]]:
+    def _list_batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
         compactor = self._host.driver.compactor
         archived = [
             row.batch
             for row in compactor.batches.list_row_headers(ledger.slot)
-            if row.batch in watched
-            or "partial" in row.states
-            or (row.ended_ms > since_ms and (row.name or "failed" in row.states))
+            if "partial" in row.states or (row.ended_ms > since_ms and (row.name or "failed" in row.states))
         ]
         for batch in {*ledger.batches, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it

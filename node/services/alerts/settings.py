@@ -120,7 +120,7 @@ SLOT_LAG = Setting(
     "alerts.slot_lag",
     Seconds,
     1800.0,
-    "How far a task with a replication slot may be behind before it raises an alert.",
+    "How far a task with change data capture may be behind before it raises an alert.",
 )
 LINK = Setting("alerts.link", str, "", "The web page that messages link to; by default the sending node's page.")
 SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, SLOT_LAG, LINK)

@@ -27,6 +27,7 @@ BUILT_IN_RULES = (
     "stalled",
     "dead_letters",
     "replication_slot",
+    "change_lag",
     "late",
     "anomaly",
     "health",

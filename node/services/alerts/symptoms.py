@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
-from node.core.change_view import describe_changes, find_change_position
+from node.core.change_view import find_change_position
 from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
 from node.error_summary import describe_dead_letters, normalize_error
@@ -22,8 +22,6 @@ MAX_TEXT_LENGTH = 400
 """Maximum characters in a cause or an example."""
 FAILED_SHARE_RUNS = 20
 """The number of recent runs that `failed_share` covers."""
-MAX_SLOT_BYTES = 10 << 30
-"""Bytes of log that a replication slot may keep without an alert."""
 
 
 class Symptom(NamedTuple):
@@ -96,24 +94,6 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
         text = describe_dead_letters(count, ref, captures_changes=find_change_position(live_task) is not None)
         example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
         yield Symptom(live_task.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
-
-
-def find_slot_lag(task: LiveTask, *, now_ms: int, limit: float) -> Iterator[Symptom]:
-    """Report a replication slot that keeps much log, even if its task is paused or has ended.
-
-    `limit`: the seconds of lag that are allowed. With a schedule, they count from the run that should have caught up.
-    """
-    changes = describe_changes(task, now_ms)
-    if changes is None or changes.slot is None or changes.lag_s is None:
-        return
-    since_ms, size = now_ms - int(changes.lag_s * 1000), changes.lag_bytes or 0
-    due_ms = task.find_next_start_time(since_ms) if task.scheduled else since_ms
-    if now_ms - due_ms > limit * 1000 or size > MAX_SLOT_BYTES:
-        cause = "a replication slot keeps the log of the source, which can fill its disk"
-        behind = f"{size >> 30} GiB" if size > MAX_SLOT_BYTES else format_duration(changes.lag_s)
-        text = f"the slot {changes.slot} is {behind} behind; let the task catch up, or delete it to drop the slot"
-        example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
-        yield Symptom(task.tenant, "replication_slot", cause, example, "critical", changes.lag_s)
 
 
 def _measure_metric(task: LiveTask, metric: str, now_ms: int) -> float | None:

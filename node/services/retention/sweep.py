@@ -19,6 +19,7 @@ from gossip.member import MemberState
 from node.calls import Call, ExpireAuditEntries, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
+from node.core.change_view import is_cancelled
 from node.core.counts import find_batch_end
 from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, format_timestamp
@@ -246,9 +247,12 @@ class Sweeper:
         )
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
-        indexes = [
-            reader.id.group_index for reader in self._open_task_readers(first, request) if not reader.desired.deleted
-        ]
+        readers = [reader for reader in self._open_task_readers(first, request) if not reader.desired.deleted]
+        indexes = [reader.id.group_index for reader in readers if not self._may_have_slot(reader)]
+        if len(indexes) < len(readers):
+            _add_problem(result, "it is kept because of its replication slot; `collect task delete` drops both")
+            if not indexes:
+                return
         if not result.plan:
             self._compactor.restore_batch(slot, batch)
             fact = user_facts.build_command_fact(
@@ -256,6 +260,12 @@ class Sweeper:
             )
             await self._write_facts(slot, fact)
         result.tasks = len(indexes)
+
+    def _may_have_slot(self, reader: TaskReader) -> bool:
+        table = reader.effective.spec.source
+        source = self._host.registry.find_source(table["plugin"]) or Source
+        is_kept = source.format_release(table, "", "") and not table.get("temporary_slot")
+        return bool(is_kept) and not is_cancelled(reader.live_task)
 
     async def _write_facts(self, slot: int, *facts: user_facts.FactWrite) -> None:
         if not await self._host.driver.write_facts(slot, facts):

@@ -10,7 +10,6 @@ listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 timeline.py      lists what has happened to a task
 control.py       changes tasks
-release.py       drops the replication slot of a task that is cancelled or deleted
 upstream.py      reads the tasks that `after` names, and refuses cycles
 export.py        streams the published rows
 transfer.py      exports and imports tasks with their runs, for a move or a restore

@@ -45,10 +45,10 @@ from node.core.task_view import TaskReader
 from node.execution.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
-from node.services.tasks.release import SourceReleases
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.submit import TaskSubmits
+from node.source_slots import SourceReleases
 from node.spec import credentials
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form

@@ -35,9 +35,9 @@ from node.api.response import (
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
+from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.error_summary import describe_dead_letters, summarize_errors
-from node.execution.change_rules import read_change_position
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.listing import PageCursor
@@ -252,8 +252,7 @@ class TaskReads:
                 404, "no-such-run", f"task {call.id} has no run {call.run[:64]!r}, or no longer keeps it"
             )
         task = describe_with_streams(reader, run)
-        source = self._host.registry.find_source(task.spec["source"]["plugin"])
-        if source and source.captures_changes and (at := read_change_position(reader.list_shards(call.run, slice(1)))):
+        if task.changes and task.run and (at := find_change_position(reader.live_task, task.run.id)):
             task.warnings += at.warnings
         return task
 

@@ -18,12 +18,12 @@ from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRe
 from node.services.tasks.listing import SlotSearch, TaskLists
 from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
-from node.services.tasks.release import SourceReleases
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.submit import TaskCreator, TaskSubmits
 from node.services.tasks.transfer import HistoryTransfer
+from node.source_slots import SourceReleases
 
 RETRY = Setting("tasks.retry", Retry, Retry(), "The retry policy for tasks that keep all defaults of `[retry]`.")
 REFUSE = Setting("tasks.refuse", str, "", "If set, submits are refused with this message. Existing tasks keep running.")

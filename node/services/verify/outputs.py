@@ -168,7 +168,11 @@ class SlotInspector:
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry
-        if state in ACTIVE_STATES or _has_history(registry, reader) or not any(_find_folder(registry, sink, spec) for sink in spec.sink):
+        if (
+            state in ACTIVE_STATES
+            or _has_history(registry, reader)
+            or not any(_find_folder(registry, sink, spec) for sink in spec.sink)
+        ):
             return None
         folders = {
             folder: (stream, sink["plugin"])

@@ -16,9 +16,10 @@ import asyncio
 import contextlib
 import functools
 import secrets
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -37,14 +38,12 @@ from collect_node.plugin import (
     SinkHistory,
     types,
 )
+from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.data import SinkContent
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
 from plugins.positions import is_same_position
-
-if TYPE_CHECKING:
-    from plugins.files.writing.sink import FileSink
 
 JOURNAL_TABLE = "_collect_changes"
 """Stands for `{stream}` in the path of the journal. No source follows a table with this name."""
@@ -54,6 +53,14 @@ MAX_BUSY_TABLES = 8
 _OPTIONAL_FIELDS = (Field(UNCHANGED, types.parse_type("list<text>")), Field(PREVIOUS_KEY, types.JSON))
 """Few records have them. They are declared anyway, so that all files of a table have the same columns."""
 Result = TypeVar("Result")
+
+
+class FolderSink(Sink[OptionsT]):
+    """What a history needs of the sinks of its tables."""
+
+    @abstractmethod
+    async def use_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
+        """Call a function with the store of the folder as its first argument."""
 
 
 class RunEnd(msgspec.Struct, frozen=True):
@@ -90,7 +97,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
 class SegmentShard:
     """The records of one table in the open segment. A new column starts another shard, as a CSV header requires."""
 
-    sink: "FileSink[Any]"
+    sink: FolderSink[Any]
     fields: set[str] = field(default_factory=set)
     records: int = 0
 
@@ -142,7 +149,7 @@ async def _run_for_tables(tables: Iterable[str], action: Callable[[str], Awaitab
 class FileHistory(Sink[Any]):
     """`root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder."""
 
-    def __init__(self, root: "FileSink[Any]", create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
+    def __init__(self, root: FolderSink[Any], create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
         self._root, self._create_sink, self._is_shared = root, create_sink, is_shared
         self.typed = root.typed  # type: ignore[misc]  # it depends on the format
         self._shards: dict[str, list[SegmentShard]] = {}
@@ -282,7 +289,7 @@ class FileHistory(Sink[Any]):
         return [f"the journal in {self._root.options.path}"] * erasure.occurs_in_checkpoint(journal.log.position, None)
 
     @contextlib.asynccontextmanager
-    async def _borrow_sink(self, table: str) -> AsyncIterator["FileSink[Any]"]:
+    async def _borrow_sink(self, table: str) -> AsyncIterator[FolderSink[Any]]:
         sink = await self._create_sink(table)
         try:
             yield sink

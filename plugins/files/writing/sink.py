@@ -72,7 +72,7 @@ from plugins.files.writing.copies import PublishedFiles
 from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
-from plugins.files.writing.history import JOURNAL_TABLE, FileHistory
+from plugins.files.writing.history import JOURNAL_TABLE, FileHistory, FolderSink
 from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_current_state, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
@@ -139,7 +139,7 @@ Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
 
-class FileSink(Sink[FileSinkOptionsT]):
+class FileSink(FolderSink[FileSinkOptionsT]):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
@@ -278,7 +278,6 @@ class FileSink(Sink[FileSinkOptionsT]):
         await asyncio.to_thread(self._close_stores)
 
     async def use_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
-        """Call a function with the store of the folder as its first argument."""
         return await self._call_store(function, self._store, *arguments, **keywords)
 
     async def _call_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:

@@ -148,7 +148,10 @@ def test_standard_output_gets_the_changes_of_all_tables(postgresql_logical: str)
     shop = create_database(postgresql_logical, SHOP)
     for _ in range(2):
         with follow_source(shop, "-"):
-            run_psql(shop, "INSERT INTO tags VALUES (7); UPDATE orders SET note = '' WHERE id = 1; DELETE FROM tags WHERE id = 7")
+            run_psql(
+                shop,
+                "INSERT INTO tags VALUES (7); UPDATE orders SET note = '' WHERE id = 1; DELETE FROM tags WHERE id = 7",
+            )
             wait_for(lambda: '"delete"' in OUTPUT.read_text())
         rows = [(row["_table"], row["_change"]) for row in map(json.loads, OUTPUT.read_text().splitlines())]
         assert rows[-3:] == [("tags", "insert"), ("orders", "update"), ("tags", "delete")]

@@ -1,4 +1,4 @@
-"""Drops what the source of a task keeps on its server, such as a replication slot, or warns that it stays."""
+"""Measures or drops the replication slot of a task, or warns that it stays."""
 
 import datetime as dt
 import uuid
@@ -6,13 +6,15 @@ import uuid
 import msgspec
 
 from collect_node.plugin import Source
+from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task
+from gossip.identity import NodeId
 from node.calls import Call, handles
-from node.core.protocol.jobs import Job, JobKey
-from node.core.scheduling.task import derive_requirements
+from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.change_rules import format_owner
-from node.problems import Refused
+from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from sharding.ownership import NO_TOKEN
@@ -24,6 +26,16 @@ _DATABASE_KEYS = ("plugin", "url", "connection", "connection_url")
 
 class ReleaseSource(Call[str], name="release-source"):
     """Any node -> a node that could run the source: call `Source.release` in a worker. Answer: the error, or ""."""
+
+    task: str
+    tenant: str
+    spec: bytes
+    owner: str
+    slot: str
+
+
+class MeasureSlot(Call[SlotSize | None], name="measure-slot"):
+    """A steward -> a node that could run the source: call `Source.measure_slot` in a worker. Answer: its result."""
 
     task: str
     tenant: str
@@ -60,23 +72,42 @@ class SourceReleases:
 
     async def _request_release(self, task: Task, owner: str, slot: str) -> str:
         """Have a node with the plugin and the secrets of the source release it. Returns the error, or ""."""
-        core, full = self._host.core, msgspec.convert(task.spec, TaskSpec)
+        try:
+            node, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
+            call = ReleaseSource(task.id, task.tenant, spec, owner, slot)
+            return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+        except (NoAnswer, Refused) as error:
+            return str(error)
+
+    async def measure_slot(self, task: LiveTask, owner: str, slot: str) -> SlotSize | None:
+        """Have such a node ask how much log the source keeps. Raises NoAnswer and Refused."""
+        node, spec = self._choose_node(task.effective.current)
+        call = MeasureSlot(str(task.id), task.tenant, spec, owner, slot)
+        return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
+
+    def _choose_node(self, full: TaskSpec) -> tuple[NodeId, bytes]:
+        """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
+        core = self._host.core
         spec = TaskSpec(
             source=full.source, sink=[], tenant=full.tenant, isolated=full.isolated, placement=full.placement
         )
         objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
-            return "no node can connect to the source now"
-        call = ReleaseSource(task.id, task.tenant, msgspec.json.encode(spec), owner, slot)
-        try:
-            node = core.me if core.me in eligible else eligible[0]
-            return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
-        except (NoAnswer, Refused) as error:
-            return str(error)
+            raise build_refusal(503, "no-node", "no node can connect to the source now")
+        return core.me if core.me in eligible else eligible[0], msgspec.json.encode(spec)
 
     @handles
     async def _release_source(self, call: ReleaseSource) -> str:
-        key, notes = JobKey(call.task, uuid.uuid4().hex, "release"), {"owner": call.owner, "slot": call.slot}
-        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN, notes=notes, legacy=False)
-        report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
+        report = await self._run_job(call, "release")
         return "" if report.state == "done" else report.error or "the attempt was interrupted"
+
+    @handles
+    async def _measure_slot(self, call: MeasureSlot) -> SlotSize | None:
+        if (report := await self._run_job(call, "measure")).state != "done":
+            raise build_refusal(503, "no-node", report.error)
+        return msgspec.convert(size, SlotSize) if (size := report.notes["size"]) else None
+
+    async def _run_job(self, call: ReleaseSource | MeasureSlot, kind: str) -> JobReport:
+        key, notes = JobKey(call.task, uuid.uuid4().hex, kind), {"owner": call.owner, "slot": call.slot}
+        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN, notes=notes, legacy=False)
+        return await self._host.run_in_worker(job, RELEASE_TIMEOUT)

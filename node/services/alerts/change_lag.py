@@ -1,0 +1,114 @@
+"""Watches the tasks that capture changes: how far they are behind, and how much log their replication slots keep.
+
+A task that does not run makes no checkpoints, so its steward asks the source itself.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+from collect_node.plugin import Source
+from collect_node.schema.alerts import AlertExample
+from collect_node.schema.tasks import ChangeStatus
+from node.clock import read_wall_ms
+from node.core.change_view import describe_changes, is_cancelled
+from node.core.scheduling.task import LiveTask
+from node.core.task_view import TaskReader
+from node.execution.change_rules import format_owner
+from node.problems import Refused
+from node.runtime.calls import NoAnswer
+from node.service import ServiceHost
+from node.services.alerts.settings import SLOT_LAG
+from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
+from node.source_slots import SourceReleases
+from node.spec.units import format_duration
+from sharding.ids import TaskId
+
+MAX_SLOT_BYTES = 10 << 30
+"""Bytes of log that a replication slot may keep without an alert."""
+MEASURE_SECONDS = 10.0
+"""The time between two questions to a source."""
+
+
+class ChangeWatcher:
+    def __init__(self, host: ServiceHost) -> None:
+        self._host, self._core, self._sources = host, host.core, SourceReleases(host)
+        self._watched: set[TaskId] = set()
+
+    def watch_task(self, task: LiveTask) -> None:
+        """Begin to watch a task that has run, if it captures changes."""
+        if task.facts.runs and self._find_source(task).captures_changes:
+            self._watched.add(task.id)
+
+    def _find_source(self, task: LiveTask) -> type[Source]:
+        return self._host.registry.find_source(task.effective.spec.source["plugin"]) or Source
+
+    def _list_tasks(self) -> Iterator[LiveTask]:
+        """Yield the watched tasks, and forget those that are cancelled, deleted or have another steward."""
+        for task_id in [*self._watched]:
+            task = None
+            with contextlib.suppress(Refused):
+                task = self._open_task(task_id)
+            if (
+                task is None
+                or task.desired.deleted
+                or is_cancelled(task)
+                or not self._find_source(task).captures_changes
+            ):
+                self._watched.discard(task_id)
+                self._core.slot_sizes.pop(task_id, None)
+            else:
+                yield task
+
+    def _open_task(self, task_id: TaskId) -> LiveTask | None:
+        slot, batch, index = task_id
+        ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ledgers.get(slot)
+        entry = ledger.batches.get(batch) if ledger and self._core.find_steward(slot) == self._core.me else None
+        if entry is None or index not in entry.present:
+            return None
+        return TaskReader(self._core, task_id, read_wall_ms(), ledger).live_task
+
+    def list_symptoms(self) -> Iterator[Symptom]:
+        now_ms, limit = read_wall_ms(), self._host.settings.get(SLOT_LAG)
+        for task in self._list_tasks():
+            size = self._core.slot_sizes.get(task.id)
+            changes = describe_changes(task, now_ms, size)
+            if changes is None and not task.is_legacy:  # it has no checkpoint yet
+                began_ms = max([task.group.created_ms, *(request.at_ms for request in task.desired.requests[:1])])
+                changes = ChangeStatus(lag_s=(now_ms - began_ms) / 1000, retained_bytes=size.retained if size else None)
+            if changes is not None:
+                yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(MEASURE_SECONDS)
+            for task in self._list_tasks():
+                table, owner = task.effective.spec.source, format_owner(str(task.id), task.group.created_ms)
+                if table.get("temporary_slot") or not self._find_source(task).format_release(table, owner, ""):
+                    continue
+                slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""
+                with contextlib.suppress(NoAnswer, Refused):  # the source is down; the lag in seconds grows anyway
+                    self._core.slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
+
+
+def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit: float) -> Iterator[Symptom]:
+    """Report a task that is far behind, even if it is paused. If it has ended, only its replication slot counts.
+
+    `limit`: the seconds of lag that are allowed. With a schedule, they count from the run that should have caught up.
+    """
+    lag, size = changes.lag_s or 0, max(changes.lag_bytes or 0, changes.retained_bytes or 0)
+    since_ms = now_ms - int(lag * 1000)
+    is_late = now_ms - (task.find_next_start_time(since_ms) if task.scheduled else since_ms) > limit * 1000
+    if (changes.slot or changes.retained_bytes is not None) and (is_late or size > MAX_SLOT_BYTES):
+        rule, cause = "replication_slot", "a replication slot keeps the log of the source, which can fill its disk"
+        text = (
+            f"the slot {changes.slot or 'of the task'} is {format_duration(lag)} behind, and keeps {size >> 20:,} MiB "
+            "of log; let the task catch up, or delete it to drop the slot"
+        )
+    elif is_late and (task.recurring or task.find_next_request()):
+        rule, cause = "change_lag", "a copy is far behind the log of its source"
+        text = f"it is {format_duration(lag)} behind; let it catch up before the source discards its log"
+    else:
+        return
+    example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
+    yield Symptom(task.tenant, rule, cause, example, "critical", lag)
