@@ -55,6 +55,7 @@ nav:
       - Whole jobs:
           - Sample databases: guides/setup.md
           - Database to lake: guides/database-to-lake.md
+          - Keep a copy up to date: guides/keep-up-to-date.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
           - Many hosts: guides/many-hosts.md

@@ -40,6 +40,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
+from collect_node.plugin.copies import CopyContext, StoredCopy
 from collect_node.plugin.data import SinkContent
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
@@ -252,6 +253,9 @@ class FileHistory(Sink[Any]):
 
     async def write_identity(self, task: str, identity: str) -> None:
         await self._root.write_identity(task, identity)
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        return await self._root.describe_copy(copy)
 
     async def take_over(self, task: str) -> None:
         await self._root.take_over(task)
