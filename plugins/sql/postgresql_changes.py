@@ -3,6 +3,10 @@
 A position of the log is an LSN as a number. The server keeps its log from the slot's confirmed position, which follows
 the commits of the sink. It starts there without an error if it is asked for an earlier position, so `open_log` compares
 the two first.
+
+The slot may also be behind the position, after a crash of the server or of a node. So is the slot of a server that was
+restored from a copy of its files, whose log has since taken another course. To tell these apart, the log is read from
+the slot's position. The last transaction before our position must be the one that `origin` names.
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -105,6 +109,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._recent = deque[int](maxlen=100_000)
         """The ids of the latest transactions that may not be visible yet."""
         self._lsn, self._commit_time, self._changed_at = 0, 0.0, ""
+        self._origin: dict[str, Any] = {}
+        """That of the position. "commit": the position and the time of the last commit that was read."""
+        self._replayed: list[Any] | None = None
+        """The same for the part of the log that is read again. None: that part has ended."""
         self._begun: tuple[int, int] | None = None
         """The position of the commit and the id of the transaction that is being read."""
 
@@ -185,12 +193,20 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
                 position = ChangePosition(log=await self._create_slot(db, stream), origin=origin, warnings=risks)
             elif gap := await self._find_gap(db, position, origin, _parse_lsn(end), exact=context.changes.exact_resume):
-                remedy = f"to load all tables again, run `{self.context.refresh_command}`"
-                raise Permanent(f"{db.label}: {gap}, so changes may be lost; {remedy}", code="source-changed")
-        self._lsn, publication = position.log, log.quote_name(slot.publication).replace("'", "''")
+                raise self._explain_gap(f"{db.label}: {gap}")
+            last = position.origin.get("commit")
+            start = min(position.log, await slot.take_over(db) or 0) if last else position.log
+        if last and start < position.log:
+            self._replayed = last if last[0] < start else []
+        self._lsn, self._origin = position.log, position.origin
+        publication = log.quote_name(slot.publication).replace("'", "''")
         options = f"proto_version '1', publication_names '{publication}'"
-        await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {_format_lsn(self._lsn)} ({options})")
+        await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {_format_lsn(start)} ({options})")
         return position
+
+    def _explain_gap(self, gap: str) -> Permanent:
+        remedy = f"to load all tables again, run `{self.context.refresh_command}`"
+        return Permanent(f"{gap}, so changes may be lost; {remedy}", code="source-changed")
 
     async def _create_slot(self, db: Database, stream: ReplicationStream) -> int:
         """Create the publication, which must be older than the slot, and the slot. Returns the position to start at.
@@ -230,6 +246,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         assert self._stream is not None
         await self._stream.wait_for_messages(timeout)
         messages, events, size = self._stream.messages, list[Event](), 0
+        while messages and self._replayed is not None:
+            self._replay_message(messages)
         while messages:
             scale = 1 if self._begun is None else 4
             if len(events) >= EVENTS_PER_READ * scale or size >= BYTES_PER_READ * scale:
@@ -250,6 +268,23 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 self._handle_message(data, events)
         return events, size
 
+    def _replay_message(self, messages: deque[bytes]) -> None:
+        """Skip the next message if the sink has it. Otherwise end the replay; raises Permanent if the log differs."""
+        data, lsn = messages[0], 0
+        if data[0] == pgoutput.KEEPALIVE:
+            lsn, _ = pgoutput.parse_keepalive(data)
+        elif data[START] == pgoutput.BEGIN:
+            lsn, committed, _ = pgoutput.parse_begin(data)
+            self._replayed = [lsn, committed.timestamp()] if lsn < self._lsn else self._replayed
+        elif data[START] == pgoutput.RELATION:
+            self._log_relations[int.from_bytes(data[START + 1 : START + 5])] = pgoutput.parse_relation(data)
+        if lsn < self._lsn:
+            messages.popleft()
+        elif self._replayed == self._origin["commit"]:
+            self._replayed = None
+        else:
+            raise self._explain_gap("the log differs from what was read before; the server was restored from a backup")
+
     def _handle_message(self, data: bytes, events: list[Event]) -> None:
         parent, self._parent = self._parent, None
         match data[START]:
@@ -259,6 +294,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 self._changed_at = committed.isoformat().replace("+00:00", "Z")
                 self._recent.append(xid)
             case pgoutput.COMMIT:
+                assert self._begun is not None
+                self._origin["commit"] = [self._begun[0], self._commit_time]
                 self._begun, self._lsn = None, pgoutput.parse_commit(data)
                 events.append(Commit(self._lsn, self._commit_time))
             case pgoutput.RELATION:
@@ -353,7 +390,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             await asyncio.sleep(WAIT_SECONDS)
 
     async def confirm_position(self, position: int) -> None:
-        if self._stream is not None:
+        if self._stream is not None and self._replayed is None:
             self._stream.send_status(position)
 
     # ---- the tables

@@ -360,12 +360,24 @@ class ShardWriter(SinkPart):
         )
         try:
             fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
+        except Permanent as error:
+            if self.context.changes and error.code == "schema-changed":
+                raise self._explain_changed_type(name, error) from error
+            raise
         finally:
             self.schemas.forget_if_missing(destination.table)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
         self._changed_values += fitted.changed
         return fitted
+
+    def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
+        """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
+        problem = f"table {name}: {error}"
+        if self.context.mode == "append":
+            remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
+            problem = f"{problem.partition(' To replace the copy')[0]} {remedy}"
+        return Permanent(problem, code=error.code)
 
     async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
         old = table.primary_key

@@ -2,10 +2,10 @@
 
 import asyncio
 import contextlib
-import functools
 import json
 import random
 import sqlite3
+import subprocess
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -18,8 +18,8 @@ import pytest
 from collect_node import AsyncClient, ProblemError, RunFailed
 from node.execution.trial import Sample
 from tests.plugins.databases import ScratchDatabase
-from tests.ports import reserve_ports
 from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
+from tests.scenarios.test_replication import Server
 from tests.servers import run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -383,6 +383,16 @@ async def test_an_sql_history_takes_a_large_transaction(task: Replication) -> No
     assert task.sink.fetch_rows("SELECT _change FROM u") == [{"_change": "insert"}, {"_change": "delete"}]
 
 
+async def test_an_sql_history_continues_after_a_change_of_type(task: Replication) -> None:
+    sink = {"plugin": "sql", "url": task.sink.url, "table": "{stream}", "mode": "append"}
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)", sink=sink)
+    with pytest.raises(RunFailed, match=r"table t: .* Rename that column in the sink"):
+        await task.run_task("ALTER TABLE t ALTER v TYPE text USING 'x'")
+    task.sink.run("ALTER TABLE t RENAME v TO old")
+    await task.run_task()
+    assert count_rows(task.sink, "SELECT old, v FROM t WHERE id = 1") == {(1, None): 1, (None, "x"): 1}
+
+
 async def test_a_misspelt_table_in_streams_stops_the_run(task: Replication) -> None:
     with pytest.raises(RunFailed, match="did you mean accounts"):
         await task.run_task(BANK, streams={"acounts": {"skip": True}})
@@ -407,19 +417,39 @@ async def test_a_mirror_with_foreign_keys_and_a_refused_row(task: Replication) -
 
 
 async def test_a_load_resumes_and_the_server_restarts(tmp_path: Path) -> None:
-    port, chance = reserve_ports(1), random.Random(3)
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as server:
-        start = functools.partial(run_postgresql, Path(folder), "-c", "wal_level=logical", port=port)
-        async with start_replication(server.enter_context(start()), tmp_path) as task:
+    chance = random.Random(3)
+    with tempfile.TemporaryDirectory() as folder, Server(folder, run_postgresql, "-c", "wal_level=logical") as server:
+        async with start_replication(server.url, tmp_path) as task:
             await task.change_source(BANK)
             await task.client.submit(task.build_spec(limits={"rate": 4000}))
             await wait_for_records(task.mesh.nodes[0], "follow", 4000)
             await task.change_source("; ".join(generate_transaction(chance) for _ in range(100)))
-            await asyncio.to_thread(server.close)
-            server.enter_context(start())
+            await asyncio.to_thread(server.restart)
             await task.change_source("UPDATE notes SET id = -id WHERE id % 50 = 1")
             await task.client.wait("follow", timeout=180)
             await task.client.run("follow", timeout=120)
+            assert task.list_differences() == []
+
+
+async def test_a_server_that_was_restored_from_its_files_is_noticed(postgresql: str, tmp_path: Path) -> None:
+    def restart_after(command: str) -> None:
+        server.close()
+        subprocess.run(["sh", "-c", command], cwd=folder, check=True)
+        server.start()
+
+    with tempfile.TemporaryDirectory() as folder, Server(folder, run_postgresql, "-c", "wal_level=logical") as server:
+        async with start_replication(server.url, tmp_path) as task:
+            task.sink = ScratchDatabase(postgresql)
+            await task.run_task("CREATE TABLE t (id int PRIMARY KEY)")
+            await task.run_task("INSERT INTO t VALUES (-1)")
+            await asyncio.to_thread(restart_after, "cp -a data backup")
+            await task.run_task("INSERT INTO t VALUES (0)")
+            await asyncio.to_thread(restart_after, "rm -r data; mv backup data")
+            await task.change_source("INSERT INTO t SELECT generate_series(1, 20000)")
+            for _ in range(2):
+                with pytest.raises(RunFailed, match=r"the log differs.*--full-refresh"):
+                    await task.run_task()
+            await task.client.run("follow", full_refresh=True, timeout=120)
             assert task.list_differences() == []
 
 

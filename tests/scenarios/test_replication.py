@@ -48,16 +48,16 @@ class Server(contextlib.ExitStack):
         super().__init__()
         self._run = functools.partial(run, Path(folder), *flags, port=reserve_ports(1))
         self._pid_file = Path(folder, "data", "postmaster.pid")
-        self._start()
+        self.start()
 
-    def _start(self) -> None:
+    def start(self) -> None:
         self.url = self.enter_context(self._run())
         if self._pid_file.exists():
             self.callback(os.kill, int(self._pid_file.read_text().split()[0]), signal.SIGQUIT)
 
     def restart(self) -> None:
         self.close()
-        self._start()
+        self.start()
 
 
 @contextlib.contextmanager
@@ -157,7 +157,7 @@ def servers(system: str) -> Iterator[tuple[Server, Server]]:
         yield source, sink
 
 
-@pytest.mark.parametrize("system", ["postgresql"])
+@pytest.mark.parametrize("system", ["postgresql", "mongodb"])
 async def test_a_mirror_survives_all_faults(system: str, servers: tuple[Server, Server], tmp_path: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     bank = (MongoBank if system == "mongodb" else SqlBank)(servers[0].url, random.Random(SEED))
