@@ -111,5 +111,7 @@ class Repair(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def digest_rows(batches: Iterable[Batch]) -> int:
-    """Return a digest of records that does not depend on their order. It is valid only within this process."""
-    return sum(hash(to_json(to_json_value(record))) for batch in batches for record in batch.records)
+    """Return a digest of records that ignores their order, and nulls. It is valid only within this process."""
+    records = (record for batch in batches for record in batch.records)
+    filled = ({name: value for name, value in record.items() if value is not None} for record in records)
+    return sum(hash(to_json(to_json_value(record))) for record in filled)

@@ -93,7 +93,7 @@ class FieldComparer:
         if self._is_json and (self.is_dynamic or self.copy.null_text is not None):
             nulls = ["null", *(spell_json(text) for text in self.null_texts)]
             typed = arrow.replace_with_nulls(typed, nulls)
-        if self.type.kind == "binary" and self.copy.null_text == "":
+        if self.type.kind in ("binary", "text") and self.copy.null_text == "":
             typed = pc.if_else(pc.equal(pc.binary_length(typed), 0), None, typed)
         return self._cut_times(typed) if is_source and pa.types.is_timestamp(typed.type) else typed, others
 
@@ -129,7 +129,7 @@ class FieldComparer:
         return arrow.build_array(values, self.type), pa.array(others, pa.string())
 
     def _convert_value(self, value: Any, *, is_source: bool) -> tuple[Any, str | None]:
-        if not (self.is_dynamic and self.type == types.TEXT and not isinstance(value, str)):
+        if not (self.is_dynamic and self.type == types.TEXT and not isinstance(to_json_value(value), str)):
             try:
                 return self._convert(value), None
             except ValueError:

@@ -33,7 +33,7 @@ async def repair_rows(
         sink: An initialized sink.
         context: Its copy.
         keys: The values of `RowDifference.key`. Their rows are held in memory.
-        read_source: Yields at least the selected rows as they are now, after the transforms. It is called once.
+        read_source: Yields at least the selected rows as they are now, after the transforms.
         ignored: See `compare_batches`.
 
     Raises:
@@ -50,14 +50,27 @@ async def repair_rows(
     differences = [row for row in result.differences if not (copy.is_shared and row.kind == "extra")]
     if not differences:
         return []
-    written = [[*row.key.values()] for row in differences if row.kind != "extra"]
-    repair = Repair(
-        rows=await _select_records(_yield_batches([rows]), copy, context.key, written),
-        deleted=[[*row.key.values()] for row in differences if row.kind == "extra"],
-        selection=selection,
-        digest=digest_rows(stored),
+    written, deleted = (
+        [[*at.key.values()] for at in differences if (at.kind == "extra") == is_extra] for is_extra in (False, True)
     )
-    return differences if await sink.repair_copy(context, repair) else []
+    records = await _select_records(_yield_batches([rows]), copy, context.key, written)
+    repair = Repair(rows=records, deleted=deleted, selection=selection, digest=digest_rows(stored))
+    if await sink.repair_copy(context, repair):
+        return differences
+    again = sink.read_copy(context, selection)
+    changes = await compare_batches(_yield_batches(stored), again, StoredCopy(), context.key, limit=sys.maxsize)
+    rest = _drop_keys(differences, changes.differences, rows, copy, context.key)
+    is_fewer = 0 < len(rest) < len(keys)
+    return await repair_rows(sink, context, rest, read_source, ignored=ignored) if is_fewer else []
+
+
+def _drop_keys(
+    rows: Sequence[RowDifference], dropped: Sequence[RowDifference], first: Batch, copy: StoredCopy, key: Sequence[str]
+) -> list[list[Any]]:
+    layout = RowLayout(first, copy, key, ())
+    keys, others = ([[*row.key.values()] for row in side] for side in (rows, dropped))
+    is_dropped = pc.is_in(layout.spell_selected_keys(keys), layout.spell_selected_keys(others))
+    return [*itertools.compress(keys, pc.invert(is_dropped).to_pylist())]
 
 
 async def _yield_batches(batches: Iterable[Batch]) -> AsyncIterator[Batch]:

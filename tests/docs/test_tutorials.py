@@ -68,7 +68,8 @@ def _run_database() -> Iterator[dict[str, str]]:
     """Start a PostgreSQL server that checks the password of the guides. Yields what to replace in them."""
     with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), "-c", "wal_level=logical") as url:
         subprocess.run(
-            [find_program("psql"), url, "-c", "CREATE ROLE locked LOGIN CREATEDB REPLICATION PASSWORD 'demo'"], check=True
+            [find_program("psql"), url, "-c", "CREATE ROLE locked LOGIN CREATEDB REPLICATION PASSWORD 'demo'"],
+            check=True,
         )
         port = url.rpartition(":")[2]
         yield {"demo@localhost": f"locked@127.0.0.1:{port}", "PGUSER=demo": f"PGUSER=locked PGPORT={port}"}

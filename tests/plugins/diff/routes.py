@@ -12,6 +12,9 @@ from collect_node.plugin import (
     Checkpoint,
     CollectContext,
     CollectRequest,
+    Record,
+    RecordError,
+    RecordsRefused,
     RunSummary,
     Sink,
     SinkContext,
@@ -54,6 +57,7 @@ class Route:
         mode: str = "replace",
     ) -> None:
         self._root, self._source, self._sink, self._runs = root, source, sink, 0
+        self.refused: list[Record] = []
         self.context = CopyContext(task=TASK_ID, key=key, mode=mode)
 
     def _build_plugin(self, table: dict[str, Any], side: int) -> tuple[Any, Any]:
@@ -88,12 +92,24 @@ class Route:
                         assert not batch.rejected
                         if not sink.typed:
                             batch.records = to_json_value([*batch.records])
-                        await sink.write(batch)
-                        await sink.commit(batch.start, Checkpoint(batch.end))
+                        await self._store_batch(sink, batch)
         async with self.start_plugin() as sink:
             if publish:
                 shards = [plan.key for plan in plans]
                 await sink.publish(RunSummary(task=TASK_ID, run=run, shards=shards, replaces=replaces, key=key))
+
+    async def _store_batch(self, sink: Sink[Any], batch: Batch) -> None:
+        is_written = False
+        while True:
+            try:
+                if not is_written:
+                    await sink.write(batch)
+                is_written = True
+                return await sink.commit(batch.start, Checkpoint(batch.end))
+            except (RecordError, RecordsRefused) as refusal:
+                errors = [refusal] if isinstance(refusal, RecordError) else refusal.errors
+                self.refused += [error.record for error in errors]
+                batch.records = [row for row in batch.records if all(row is not error.record for error in errors)]
 
     def read_source(self, _: RowSelection = ALL_ROWS) -> AsyncIterator[Batch]:
         source, context = self._build_plugin(self._source, 0)

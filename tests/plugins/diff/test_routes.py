@@ -18,7 +18,9 @@ import pytest
 from collect_node.plugin import Permanent
 from collect_node.plugin.copies import RowSelection
 from tests.integration.test_type_routes import Rows, System, generate_rows, open_system, to_sql_value
+from tests.plugins.databases import open_session
 from tests.plugins.diff.routes import Route, list_keys, summarize
+from tests.plugins.key_types import KEY_TYPES, SETUP
 
 DATABASES = ("postgresql", "mysql", "sqlite", "mongodb")
 SYSTEMS = (*DATABASES, "parquet", "csv", "jsonl")
@@ -111,3 +113,23 @@ async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp
         else:
             with pytest.raises(Permanent, match="--full-refresh"):
                 await route.repair(result)
+
+
+@pytest.mark.usefixtures("postgresql", "mysql8", "mariadb", "mongodb")
+@pytest.mark.parametrize("server", KEY_TYPES)
+async def test_extreme_values_raise_no_false_alarm(request: pytest.FixtureRequest, tmp_path: Path, server: str) -> None:
+    """Each row has one value of one type. Only the rows that a sink has refused may differ."""
+    declared = {name.partition(" --")[0]: values for name, values in KEY_TYPES[server].items()}
+    cells = [(column, value) for column, values in enumerate(declared.values()) for value in values]
+    with open_session(request, server, tmp_path) as session:
+        columns = ", ".join(f"c{column} {name} NULL" for column, name in enumerate(declared))
+        for statement in (*SETUP.get(server, ()), f"CREATE TABLE t (id bigint PRIMARY KEY, {columns})"):
+            session.run(statement)
+        for number, (column, value) in enumerate(cells):
+            session.run(f"INSERT INTO t (id, c{column}) VALUES ({number}, {value})")
+        source = {"plugin": "sql", "table": "t", "url": session.url}
+    for name in SYSTEMS:
+        sink = open_sink(request, name, tmp_path / f"to_{name}")
+        sink.pop("partition", None)
+        await (route := Route(tmp_path, source, sink)).copy()
+        assert summarize(await route.compare()) == {("missing", row["id"]) for row in route.refused}, name
