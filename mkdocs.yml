@@ -64,6 +64,7 @@ nav:
           - Connections: connections.md
           - Several tables in one task: streams.md
           - Change data capture: changes.md
+          - Compare a copy with its source: diff.md
           - Cursors and state: state.md
           - Scheduling: scheduling.md
           - Dependencies and steps: orchestration.md

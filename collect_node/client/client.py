@@ -46,6 +46,7 @@ from collect_node.schema.cluster import (
     SettingValue,
 )
 from collect_node.schema.connections import ConnectionChange, ConnectionInfo, ConnectionSpec, ConnectionTest
+from collect_node.schema.diff import DiffResult
 from collect_node.schema.results import RunResult
 from collect_node.schema.tasks import (
     BulkSubmitResult,
@@ -369,6 +370,74 @@ class AsyncClient(Connection):
     async def explain_task(self, ref: str, *, tenant: str | None = None) -> TaskExplanation:
         """Explain why a task does or does not make progress."""
         return await self._get(TaskExplanation, "tasks", ref, "why", tenant=tenant)
+
+    async def diff(
+        self,
+        ref: str,
+        *,
+        quick: bool = False,
+        repair: bool = False,
+        streams: Iterable[str] = (),
+        rate: str | float | None = None,
+        tenant: str | None = None,
+        on_progress: Callable[[DiffResult], object] | None = None,
+    ) -> DiffResult:
+        """Compare the source of a task with its sinks, and return the result, as `collect diff` does.
+
+        If another comparison of the task is running, the call waits for its end first. `on_progress` is called with the
+        result so far, about twice a second. See `start_diff` for the other arguments.
+        """
+        await self._learn_nodes()
+        while True:
+            try:
+                started = await self.start_diff(
+                    ref, quick=quick, repair=repair, streams=streams, rate=rate, tenant=tenant
+                )
+                break
+            except ProblemError as error:
+                if error.code != "running":
+                    raise
+            await asyncio.sleep(runs.POLL_INTERVAL)
+        polls = runs.poll_mesh(lambda: self.get_diff(started.task, run=started.run), started)
+        async with contextlib.aclosing(polls) as answers:
+            while (result := (await anext(answers))[0]).state == "running":
+                if on_progress is not None:
+                    on_progress(result)
+        return result
+
+    async def start_diff(
+        self,
+        ref: str,
+        *,
+        quick: bool = False,
+        repair: bool = False,
+        streams: Iterable[str] = (),
+        rate: str | float | None = None,
+        tenant: str | None = None,
+    ) -> DiffResult:
+        """Start a comparison, and return without waiting for it. Pass its `run` to `get_diff`.
+
+        Args:
+            ref: The task.
+            quick: Compare only the numbers of rows.
+            repair: Rewrite the rows that differ.
+            streams: Compare only these tables. Wildcards are allowed.
+            rate: The most rows to read from the source, such as "50000/s".
+            tenant: The tenant of the task.
+
+        """
+        body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate}
+        return await self._change("POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body)
+
+    async def get_diff(
+        self, ref: str, *, run: str | None = None, summary: bool = False, tenant: str | None = None
+    ) -> DiffResult:
+        """Return the latest comparison of a task, or the one with the id `run`. `summary`: without the keys of rows."""
+        return await self._get(DiffResult, "tasks", ref, "diff", run=run, summary=summary, tenant=tenant)
+
+    async def cancel_diff(self, ref: str, *, tenant: str | None = None) -> DiffResult:
+        """Cancel the comparison that was last requested for a task, if it is still running."""
+        return await self._change("DELETE", DiffResult, "tasks", ref, "diff", tenant=tenant)
 
     async def list_runs(self, ref: str, *, tenant: str | None = None) -> list[Run]:
         """List the runs of a task, the oldest first."""

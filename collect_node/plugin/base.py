@@ -217,6 +217,18 @@ class Source(Plugin[OptionsT]):
         """For a source that `captures_changes`: yield the first rows of a table as a load would, without the log."""
         raise NotImplementedError
 
+    def read_rows(self, stream: str, selection: RowSelection, context: CollectContext) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows of a stream as they are now, by its primary key, for `collect diff`.
+
+        It must change nothing. Yield one batch even if there is no row; positions are ignored. Without this method, a
+        comparison calls `plan` and `collect`, and reads the whole stream again to check a difference.
+        """
+        raise NotImplementedError
+
+    async def split_rows(self, stream: str, count: int) -> list[int]:
+        """Return ascending integers of the key's first field that cut a stream into about `count` parts."""
+        return []
+
     async def list_streams(self) -> list[str]:
         """Name the streams that the options select. Default: all that `discover` finds."""
         return [stream.name for stream in await self.discover()]
@@ -755,7 +767,7 @@ def find_fault(plugin: object, base: type) -> str | None:
     ):
         method = methods.get(name, declared)
         is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
-        if name in ("collect", "read_records", "read_copy"):
+        if name in ("collect", "read_records", "read_rows", "read_copy"):
             if is_async or inspect.isgeneratorfunction(method):
                 return f"its {name} must be an `async def` that uses `yield`"
         elif is_async != inspect.iscoroutinefunction(declared):

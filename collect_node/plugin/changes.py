@@ -148,6 +148,7 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
         lag_bytes: The same in bytes of the log; None if the source cannot tell.
         warnings: Those of `ChangePreview`, in the attempt that has begun to follow the log.
         sequence: The last `_sequence` of a history.
+        synced_at: The checkpoint has every transaction that was visible in the source at this time.
 
     """
 
@@ -161,3 +162,4 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
     lag_bytes: int | None = None
     warnings: list[str] = []
     sequence: int = 0
+    synced_at: float = 0

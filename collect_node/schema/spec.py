@@ -222,6 +222,22 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ] = False
 
 
+class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Compare the source with the sinks regularly, as `collect diff` does. A difference raises an alert."""
+
+    schedule: Annotated[
+        str | None, about("When to compare: five-field cron, or `every` and a duration.", "0 3 * * *")
+    ] = None
+    quick: Annotated[bool, about("`true` compares only the numbers of rows.", True)] = False
+    repair: Annotated[bool, about("`true` rewrites the rows that differ.", True)] = False
+    streams: Annotated[
+        list[str], about("Only these tables. Wildcards are allowed.", ["orders", "sales_*"], max_length=200)
+    ] = []
+    rate: Annotated[
+        PerSecond | None, about("Rows a second that any comparison reads. By default `limits.rate`.", "50000/s")
+    ] = None
+
+
 class StepSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Something to do after a run has published its records. A step has either `sql` or `program`."""
 
@@ -336,6 +352,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
             max_length=MAX_STEPS,
         ),
     ] = []
+    diff: DiffSpec | None = None
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

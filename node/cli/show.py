@@ -7,8 +7,9 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 from cyclopts import Parameter
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import format_count
+from collect_node.schema.diff import DiffResult, describe_stream_diff
 from collect_node.schema.tasks import (
     NO_NODE,
     QUARANTINED,
@@ -149,10 +150,33 @@ def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: E
         print_tasks([task, *others], output)
     elif output == "table":
         print(format_task(task, names))
+        if diff := call_mesh(endpoint, lambda client: _fetch_last_diff(client, task)):
+            print(f"\n{_format_diff_summary(diff)}")
         for warning in task.warnings:
             print_warning(warning)
     else:
         print_item(task, build_task_row, output)
+
+
+async def _fetch_last_diff(client: AsyncClient, task: Task) -> DiffResult | None:
+    try:
+        return await client.get_diff(task.id, summary=True)
+    except ProblemError:  # it was never compared
+        return None
+
+
+def _format_diff_summary(result: DiffResult) -> str:
+    """Describe a comparison for `collect show`: its outcome, and the streams that are not equal."""
+    time = result.finished_at or result.started_at
+    lines = [
+        f"last diff: {result.state}" + (f", {time}" if time else "") + (f"; {result.error}" if result.error else "")
+    ]
+    lines += [
+        f"  {stream.name or f'sink {stream.sink + 1}'}: {describe_stream_diff(stream)}"
+        for stream in result.streams
+        if stream.state not in ("equal", "running")
+    ]
+    return "\n".join(map(sanitize_text, lines))
 
 
 def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint) -> None:

@@ -15,6 +15,9 @@ delivery never depends on them.
     bundle           runs many small jobs of one shape, without a pipeline for each
     trial            reads the first records of a source, without a sink
     inspection       looks at the streams of a source and at their destinations, before a copy
+    diff_job         plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
+    diff_subject, diff_rows, diff_recheck
+                     the state of the compared task; both sides of a stream; which differences last, and their repair
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     steps            runs SQL and programs after a run was published
     transforms       sends its batches through the transforms

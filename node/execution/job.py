@@ -43,6 +43,7 @@ from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.steps import StepRunner
 from node.execution.trial import read_short_sample
+from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.registry import format_plugin_error
 
@@ -123,6 +124,8 @@ class JobRun:
             self._pipeline.on_tick(now)
 
     async def _dispatch_job(self) -> dict[str, Any]:
+        if is_companion(self.plugins.spec):
+            return await self._compare_task()
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
         match self.job.key.kind:
@@ -156,6 +159,19 @@ class JobRun:
                 return await self._handle_slot()
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
+
+    async def _compare_task(self) -> dict[str, Any]:
+        from node.execution.diff_job import DiffJob
+
+        job = DiffJob(
+            self.plugins,
+            self._emit,
+            lambda error, step: classify_error(error, step, self.plugins.secret_values).message,
+        )
+        try:
+            return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
+        finally:
+            self._step = job.step
 
     async def _run_steps(self) -> dict[str, Any]:
         steps = StepRunner(self.plugins, self._emit)

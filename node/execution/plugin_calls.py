@@ -10,12 +10,14 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Retryable
+from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.problems import Refused
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
+from state.facts import Fields, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
@@ -129,6 +131,35 @@ class ReadPluginSetting(Call[bytes], name="settings-plugin"):
     """Read the setting `plugins.NAME`. Answer: its value as JSON."""
 
     name: str
+
+
+class ComparedTask(msgspec.Struct, kw_only=True):
+    """What a comparison must know of its task. See `Task` and `Job` for the fields of the same names.
+
+    `copied_at`: when its last good run ended. `covered`: the ranges that it has collected. `dead_letters`: by stream.
+    """
+
+    spec: bytes
+    state: str
+    last_run: str | None = None
+    copied_at: str | None = None
+    legacy: bool = False
+    generation: int = 0
+    streams: dict[str, StreamState] = {}
+    known: Fields = {}
+    cursor: Any = None
+    covered: list[list[Any]] = []
+    changes: ChangePosition | None = None
+    dead_letters: dict[str, int] = {}
+
+
+class ReadComparedTask(Call[ComparedTask], name="diff.task"):
+    """Read the task that a companion compares. `stream`: leave out the others. `catch_up`: run it, if it is idle."""
+
+    tenant: str
+    id: str
+    stream: str | None = None
+    catch_up: bool = False
 
 
 PLUGIN_CALLS = {

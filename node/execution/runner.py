@@ -34,6 +34,7 @@ from node.execution.watchdog import MemoryLimits
 from node.execution.worker_pool import WorkerPool
 from node.execution.worker_process import Worker, WorkerOwner
 from node.execution.worker_protocol import WorkerSetup
+from node.spec.companions import is_companion
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.registry import PluginRegistry
@@ -341,6 +342,8 @@ class Runner:
     def _can_run_inline(self, plugins: JobPlugins) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
         spec, registry, kind = plugins.spec, self._host.registry, plugins.job.key.kind
+        if is_companion(spec):
+            return False
         if kind == "steps":
             return not any(step.sql for step in spec.steps)
         if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:

@@ -31,6 +31,7 @@ from collect_node.schema.spec import (
 )
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
+from node.spec.companions import explain_incomparable
 from node.spec.effective import SpecShape, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
@@ -269,6 +270,8 @@ class SpecChecker:
             source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
             _check_cursor(spec, source, problems)
             _check_source_sharing(spec, source, problems)
+            if spec.diff and source and (reason := explain_incomparable(source)):
+                problems.add("/diff", f"the task cannot be compared: {reason}", remedy="remove [diff]")
         steps = _check_transforms(spec, plugins, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return

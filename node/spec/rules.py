@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import IncrementalSpec, RangeSpec, TaskSpec
+from collect_node.schema.spec import DiffSpec, IncrementalSpec, RangeSpec, TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
@@ -28,6 +28,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     _check_mode(spec, problems)
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')
+    if spec.diff is not None:
+        _check_diff(spec, spec.diff, problems)
     if spec.range is not None:
         _check_range(spec.range, problems)
     if spec.incremental is not None:
@@ -40,15 +42,27 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     drop_default_sections(spec)
 
 
+def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> None:
+    if section.schedule is not None:
+        _parse_value_or_report(check_schedule, section.schedule, "/diff/schedule", problems)
+        if spec.name is None and not problems.has_error_at("/name"):
+            problems.add("/name", "a task with a schedule in [diff] needs a name", remedy='add name = "..."')
+    elif (section.quick or section.repair or section.streams) and not problems.has_error_at("/diff"):
+        problems.add("/diff", "only rate has an effect without a schedule", remedy='add schedule = "0 3 * * *"')
+    if section.quick and section.repair:
+        problems.add("/diff/repair", "a quick comparison finds no rows to repair", remedy="remove quick or repair")
+
+
 def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
     if spec.schedule is None and not problems.has_error_at("/schedule"):
-        for name in ("timezone", "overlap", "catch_up"):
+        for name in ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up"):
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
     elif (
         (spec.schedule or "").startswith(INTERVAL_PREFIX)
         and spec.timezone != "UTC"
+        and spec.diff is None
         and not problems.has_error_at("/timezone")
     ):
         problems.add("/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"')

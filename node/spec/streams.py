@@ -130,7 +130,7 @@ def choose_stream_settings(
         warnings.append(describe_missing_field(field))
         field = ""
     steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
-    key, keyless = (rule.key, "") if rule.key else _trace_source_key(stream, steps)
+    key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
     tables = [(registry.get_sink(table["plugin"]), table) for table in spec.sink]
     keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
@@ -166,7 +166,7 @@ def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
     return plugin, decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
 
 
-def _trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
+def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
     """Return the primary key of the source under its names after the transforms, or else why there is none."""
     declared = {field.name: field.type for field in stream.schema.fields}
     key = [_trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]

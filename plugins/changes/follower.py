@@ -286,6 +286,7 @@ class LogFollower:
         """The lag is the age of the last commit that was read, or of the last end of the log that was reached."""
         if self._log_end is not None and self._source.has_reached(self._position.log, self._log_end[0]):
             self._behind_since = max(self._behind_since or 0, self._log_end[1])
+            self._position.synced_at = round(self._log_end[1], 3)
             self._log_end, self._caught_up = None, True
 
     # ---- the tables
@@ -301,8 +302,9 @@ class LogFollower:
 
         self._catalog = await source.list_tables(selects, {name: tables[name].version for name in tables})
         self._require_named_tables()
+        asked_at = source.context.clock()
         self._latest_end = await source.find_log_end()
-        self._log_end = self._log_end or (self._latest_end, source.context.clock())
+        self._log_end = self._log_end or (self._latest_end, asked_at)
         self._track_lag()
         self._poll_at = time.monotonic() + max(POLL_SECONDS, (time.monotonic() - began) / POLL_SHARE)
         for name, error in self._loads.failures.items():

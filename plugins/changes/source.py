@@ -1,11 +1,12 @@
 """The base class of the sources that follow the log of a database."""
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from collect_node.plugin import Batch, CollectContext
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.copies import RowSelection
 from plugins.changes.follower import LogFollower, build_record_schema
 from plugins.changes.log import LogSource
 
@@ -28,6 +29,16 @@ class ChangeSource(LogSource[OptionsT]):
         schema = build_record_schema(page.schema, mirrors=context.changes.mirrors)
         label = self.options.stream or table  # type: ignore[attr-defined]  # see LogSource
         yield Batch(label, records, None, None, schema=schema, rejected=page.rejected, change=ChangeStep())
+
+    async def read_rows(
+        self, stream: str, selection: RowSelection, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        del selection  # the caller selects the rows again
+        part, label = self.whole_table, self.options.stream or stream  # type: ignore[attr-defined]  # see LogSource
+        while part is not None:
+            page = await self.read_page(stream, part, context)
+            yield Batch(label, page.records, None, None, schema=page.schema, rejected=page.rejected)
+            part = page.rest
 
     @property
     def needs_commit(self) -> bool:

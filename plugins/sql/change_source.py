@@ -19,6 +19,7 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from collect_node.plugin.values import to_json_value
 from plugins.changes.loads import MAX_READERS
@@ -31,6 +32,7 @@ from plugins.sql.database import PLACEHOLDER, Database, RowPage, match_keys
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
+from plugins.sql.selections import read_selection, split_integer_key
 from plugins.sql.shards import has_irregular_key, plan_shards
 from plugins.sql.snapshot import SnapshotScan
 from plugins.sql.state import TABLES
@@ -171,6 +173,22 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         if (result := await anext(self._snapshots[table])).rest is None:
             await self._snapshots.pop(table).aclose()
         return result
+
+    async def read_rows(
+        self, stream: str, selection: RowSelection, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        async with self.borrow_connection() as db:
+            table, label = await self._get_relation(db, stream), self.options.stream or stream
+            reader = read_selection(
+                db, table, selection, context, Batch(label, [], None, None, schema=self.build_schema(table))
+            )
+            async with contextlib.aclosing(reader) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def split_rows(self, stream: str, count: int) -> list[int]:
+        async with self.borrow_connection() as db:
+            return await split_integer_key(db, await self.describe_relation(db, stream), count)
 
     async def _read_snapshot(
         self, table: str, described: Relation, context: CollectContext

@@ -17,7 +17,7 @@ import fnmatch
 import functools
 import hashlib
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -35,6 +35,7 @@ from collect_node.plugin import (
     Stream,
     ordering,
 )
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
 from plugins.sql import relation
@@ -46,6 +47,7 @@ from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
 from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
+from plugins.sql.selections import read_selection, split_integer_key
 from plugins.sql.shards import (
     INDEX_ORDER,
     IRREGULAR,
@@ -126,6 +128,7 @@ class SqlSource(Source[SqlSourceOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._db: Database | None = None
+        self._probed: dict[str, Schema] = {}
         self.source_state: dict[str, Any] = {}
 
     async def warm_up(self) -> None:
@@ -241,6 +244,25 @@ class SqlSource(Source[SqlSourceOptions]):
         async with contextlib.aclosing(read_batches(db, table, context, stream, schema)) as batches:
             async for batch in batches:
                 yield batch
+
+    async def read_rows(
+        self, stream: str, selection: RowSelection, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        db = await self._ensure_connected()
+        for described in await self._describe_relations(stream):
+            if described.name not in self._probed:
+                self._probed[described.name] = await probe_fields(db, described)
+            table = await self._choose_values(described, self._probed[described.name], typed=context.accepts_columns)
+            schema = table.legacy_schema if self.context.legacy else table.schema
+            empty = Batch(self.options.stream or table.name, [], None, None, schema=schema)
+            async with contextlib.aclosing(read_selection(db, table, selection, context, empty)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def split_rows(self, stream: str, count: int) -> list[int]:
+        return await split_integer_key(
+            await self._ensure_connected(), (await self._describe_relations(stream))[0], count
+        )
 
     async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
         if self.context.legacy:

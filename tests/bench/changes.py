@@ -1,6 +1,7 @@
 """`make bench ONLY=changes`: how fast, how promptly and in how much memory one node mirrors a PostgreSQL database.
 
 The source, the mirror and PostgreSQL's own subscription are databases of one server. The workload is that of pgbench.
+It also measures `collect diff` against a full copy.
 """
 
 import argparse
@@ -9,6 +10,7 @@ import statistics
 import sys
 import tempfile
 import time
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,7 @@ from collect_node import AsyncClient
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 from tests.servers import POSTGRESQL, find_program, run_postgresql
 
-MIN_SPEED, MAX_P99_SECONDS, MAX_MEMORY_GROWTH = 0.5, 2.0, 1.25
+MIN_SPEED, MAX_P99_SECONDS, MAX_MEMORY_GROWTH, MAX_DIFF_TIME = 0.5, 2.0, 1.25, 1.0
 STATE = "SELECT (SELECT sum(abalance::bigint * aid) FROM pgbench_accounts), (SELECT count(*) FROM pgbench_history)"
 SETUP = """ALTER TABLE pgbench_history REPLICA IDENTITY FULL;
 CREATE TABLE probe (id int PRIMARY KEY); CREATE TABLE large (id int PRIMARY KEY, body text)"""
@@ -95,6 +97,29 @@ async def measure_memory(pid: int, source: Any, mirror: Any, rows: int) -> float
     return peak / 1e6
 
 
+async def measure_diff(url: str, client: AsyncClient, source: Any, rows: int) -> float:
+    """Return the time of a comparison of equal tables over that of their full copy. The best of three counts."""
+    await source.execute(
+        "CREATE SCHEMA plain; CREATE TABLE plain.orders (id bigint PRIMARY KEY, customer int, note text, "
+        "total numeric(12, 2), created timestamptz); INSERT INTO plain.orders SELECT n, n % 1000, md5(n::text), "
+        f"n / 100.0, now() - n * interval '1 s' FROM generate_series(1, {rows}) n"
+    )
+    spec = {
+        "name": "orders",
+        "source": {"plugin": "sql", "url": f"{url}/source", "schema": "plain", "table": "orders"},
+        "sink": {"plugin": "sql", "url": f"{url}/mirror", "table": "orders"},
+    }
+    copies, diffs = list[float](), list[float]()
+    for _ in range(3):
+        copies.append((await client.run(spec)).seconds or 0)
+        result = await client.diff("orders")
+        assert (result.state, result.streams[0].rows) == ("equal", rows)
+        began, ended = (datetime.fromisoformat(at or "") for at in (result.started_at, result.finished_at))
+        diffs.append((ended - began).total_seconds())
+    print(f"diff: {min(diffs):.1f} s for {rows:,} equal rows; their full copy {min(copies):.1f} s")
+    return min(diffs) / min(copies)
+
+
 async def measure_all(url: str, folder: Path, flags: argparse.Namespace) -> bool:
     admin = await asyncpg.connect(f"{url}/postgres")
     for name in ("source", "mirror", "native"):
@@ -115,9 +140,14 @@ async def measure_all(url: str, folder: Path, flags: argparse.Namespace) -> bool
         speed = await measure_backlog(url, client, source, mirror, flags.transactions)
         p99 = await measure_latency(url, source, mirror, flags.seconds)
         small, large = [await measure_memory(mesh.nodes[0].pid, source, mirror, flags.rows // n) for n in (5, 1)]
+        await client.delete_task("follow")
+        diff = await measure_diff(url, client, source, flags.rows // 2)
     await asyncio.gather(*(connection.close() for connection in (admin, source, mirror)))
     print(f"speed against the subscription {speed:.2f}; p99 {p99:.2f} s; growth of memory {large / small:.2f}")
-    return speed >= MIN_SPEED and p99 <= MAX_P99_SECONDS and large / small <= MAX_MEMORY_GROWTH
+    print(f"diff against a full copy {diff:.2f}")
+    return (
+        speed >= MIN_SPEED and p99 <= MAX_P99_SECONDS and large / small <= MAX_MEMORY_GROWTH and diff <= MAX_DIFF_TIME
+    )
 
 
 def main() -> int:

@@ -18,6 +18,7 @@ from node.core.scheduling.run_start import OUTDATED_REPLAY, create_run, is_repla
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
+from node.spec.companions import is_companion
 from node.spec.effective import BulkKind, apply_spec_changes, find_bulk_kind
 from sharding.ids import TaskId, is_single_batch
 from state import facts as model
@@ -462,7 +463,9 @@ class Steward:
         token = self.scheduler.ensure_claim(task.id.slot)
         source, combined = str(task.effective.spec.source["plugin"]), task.effective.spec.combine_streams
         sharded = self._sharded(source) and not (self._resumes(source) and (combined or task.is_legacy))
-        run = create_run(task, request, token, self.scheduler.wall_ms, sharded=sharded)
+        run = create_run(
+            task, request, token, self.scheduler.wall_ms, sharded=sharded or is_companion(task.effective.spec)
+        )
         task.run = run
         self.scheduler.unrecorded[task.id] = task
         task.due_times = [ms for ms in task.due_times if ms != request.at_ms or request.kind != "schedule"]

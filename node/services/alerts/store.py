@@ -28,6 +28,7 @@ BUILT_IN_RULES = (
     "dead_letters",
     "replication_slot",
     "change_lag",
+    "diff",
     "late",
     "anomaly",
     "health",

@@ -14,6 +14,7 @@ from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
 from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
+from node.spec.companions import DIFFERENT, NOT_COMPARED, is_companion_name, read_comparison
 from node.spec.units import format_duration
 from state import merge
 
@@ -51,6 +52,9 @@ def _find_stream_failures(task: LiveTask) -> str:
 def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
     """Check one task. `linger`: seconds for which an unusual run counts although later runs were normal."""
     name = task.group.name or str(task.id)
+    if is_companion_name(name):
+        yield from _find_differences(task)
+        return
 
     def build_symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
         example = AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id))
@@ -81,6 +85,23 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         if value is not None and (excess := rule.compute_excess(value)) > 0:
             text = format_duration(value) if rule.metric in ("lag", "duration") else f"{round(value, 2):,}"
             yield build_symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
+
+
+def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
+    """Report the last scheduled comparison of a task, unless it found the copy equal. Keys are left out."""
+    runs = [run.fact for run in companion.past.recent.values() if run.fact.state != "cancelled"]
+    if not (companion.recurring and runs) or companion.desired.deleted:
+        return
+    comparison, last = read_comparison(companion.effective.spec), runs[-1]
+    findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
+    for finding, (count, _, _) in last.totals.changed.items():
+        stream, _, cause = finding.rpartition(": ")
+        text = f"{count:,} in {stream or 'the sink'}" if cause != NOT_COMPARED else stream or "the only stream"
+        findings.setdefault(cause, []).append(text)
+    for cause, texts in findings.items():
+        text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
+        example = AlertExample(comparison.name or comparison.task, text, comparison.task)
+        yield Symptom(companion.tenant, "diff", cause, example, "critical" if cause == DIFFERENT else "warning")
 
 
 def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:

@@ -28,6 +28,7 @@ from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.retention.erasure import SinkErasures, call_node_while_alive, describe_remains, find_remains
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
+from node.spec.companions import is_companion
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete
@@ -185,7 +186,8 @@ class Sweeper:
                 source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
                 erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._erase_letters(reader, erasure, _compute_cutoff(rule.dead_letters), result)
-                if erasure.field and any(sink["plugin"] != "discard" for sink in reader.effective.spec.sink):
+                sinks = [] if is_companion(reader.effective.spec) else reader.effective.spec.sink
+                if erasure.field and any(sink["plugin"] != "discard" for sink in sinks):
                     await self._erase_records(reader, erasure, result)
                 if erasure.values and (places := find_remains(reader.facts, erasure)):
                     _add_problem(result, describe_remains(places))

@@ -10,6 +10,8 @@ listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 timeline.py      lists what has happened to a task
 control.py       changes tasks
+diffs.py         starts a comparison of source and sink, and reads its result
+companions.py    keeps the hidden tasks that run these comparisons
 upstream.py      reads the tasks that `after` names, and refuses cycles
 export.py        streams the published rows
 transfer.py      exports and imports tasks with their runs, for a move or a restore

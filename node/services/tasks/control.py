@@ -44,12 +44,14 @@ from node.core.scheduling.stream_state import collect_stream_states, has_separat
 from node.core.task_view import TaskReader
 from node.execution.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal
+from node.services.tasks.companions import update_companions
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.submit import TaskSubmits
 from node.source_slots import SourceReleases
 from node.spec import credentials
+from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
 from node.spec.model import RequestBody
@@ -341,6 +343,8 @@ class TaskChanger:
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
+        if call.action in ("replace", "delete") and not is_companion(reader.effective.spec):
+            await update_companions(store, call.id, call.key)
         if call.action == "delete":
             return before
         task = describe_changed_task(TaskReader(store.core, reader.id, read_wall_ms()), run_key)

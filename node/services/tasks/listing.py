@@ -30,6 +30,7 @@ from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
+from node.spec.companions import is_companion_name
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
 from state.entries import TaskGroup
@@ -268,7 +269,7 @@ class SlotSearch:
                 about = row or ledger.batches[batch]
                 if (tenant and about.tenant != tenant) or (name and not _matches_name(about.name or "", name)):
                     continue
-                if accepts_name and not accepts_name(about.name or ""):
+                if is_companion_name(about.name) or (accepts_name and not accepts_name(about.name or "")):
                     continue
                 if row is not None and states and not states.intersection(row.states):
                     continue

@@ -13,6 +13,7 @@ from node.service import Metric, Service, ServiceHost
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.control import TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
+from node.services.tasks.diffs import TaskDiffs
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
@@ -56,6 +57,7 @@ class TaskService(Service):
             TaskPreviews(host, replicas, self.submits),
             TaskControls(replicas, self.submits, self.lists, releases),
             releases,
+            TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
             TaskCreator(store),

@@ -24,6 +24,7 @@ from node.core.user_facts import FactWrite, Submission, SubmitOrigin
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.quotas import build_quota_error
 from node.service import ServiceHost
+from node.services.tasks.companions import update_companions
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions
 from node.services.tasks.replicas import ReadTask, Replicas
@@ -382,6 +383,9 @@ class TaskCreator:
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.content != submission.content:
                 raise _refuse_conflict(submission)
+        for submission in call.submissions:
+            if submission.name and b'"diff":' in submission.specs[0]:
+                await update_companions(self._store, submission.ids[0], call.key)
         ids = [task for group in call.submissions if len(group.ids) == 1 or call.each for task in group.ids]
         tasks = [describe_changed_task(self._store.open_possibly_deleted_task(task), call.key) for task in ids]
         return StoredTasks(revived or bool(new), level, tasks)

@@ -19,6 +19,7 @@ from node.core.task_view import TaskReader
 from node.execution.roots import DEFAULT_ROOT, FolderRoots, split_root
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import SlotHashes, TaskOutputs
+from node.spec.companions import is_companion_name
 from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
 from plugins.registry import Registry
@@ -164,7 +165,7 @@ class SlotInspector:
                 return None
             reader = TaskReader(self._core, task, read_wall_ms(), current)
         has_run = reader.facts.runs or index in reader.group.done
-        return reader if has_run and not reader.desired.deleted else None
+        return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.group.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry

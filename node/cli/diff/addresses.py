@@ -1,0 +1,108 @@
+"""`collect diff SOURCE SINK`: compares what `collect copy` would read with what the sink holds, in this process."""
+
+import asyncio
+import dataclasses
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import ShardPlan
+from collect_node.schema.diff import DiffResult
+from node.calls import Call
+from node.cli.copy import files
+from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
+from node.cli.copy.job import CopyJob, prepare_jobs
+from node.cli.copy.messages import translate_message
+from node.cli.failures import UsageError
+from node.cli.trial import open_job
+from node.core import user_facts
+from node.core.protocol.jobs import JobKey
+from node.execution.diff_job import DiffJob
+from node.execution.job import classify_error
+from node.execution.loop import JobControl
+from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
+from node.execution.plugin_calls import ComparedTask, ReadComparedTask
+from node.execution.plugins import JobPlugins
+from node.execution.trial import build_trial_job
+from node.problems import build_refusal
+from node.services.tasks.diffs import choose_state, sum_results
+from node.spec.addresses import STANDARD_STREAM
+from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
+from plugins.registry import Registry
+from state.facts import StreamState
+
+
+def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: float | None) -> DiffResult:
+    """Compare the two ends of a copy. Raises CommandError."""
+    if STANDARD_STREAM in (arguments.source, arguments.sink):
+        raise UsageError("standard input and output cannot be read again; name a file")
+    registry = Registry.from_entry_points()
+    connections = {
+        "source": resolve_address("source", arguments.source),
+        "sink": resolve_address("sink", arguments.sink),
+    }
+    with tempfile.TemporaryDirectory() as scratch:
+        (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
+    if reason := explain_incomparable(registry.get_source(job.task.spec.source["plugin"])):
+        raise UsageError(f"this copy cannot be compared: {reason}")
+    result = asyncio.run(_compare_copy(job, comparison, rate))
+    for stream in result.streams:
+        stream.error = stream.error and translate_message(stream.error)
+        stream.notes = [*map(translate_message, stream.notes)]
+    return result
+
+
+async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
+    """Run the jobs that a companion would have, one after the other. The task has the id that its copy had."""
+    spec, targets = job.task.spec, (files.find_target(table.get("path")) for table in job.task.spec.sink)
+    sinks = [
+        table | ({"path": files.to_node_path(at)} if at else {}) for table, at in zip(spec.sink, targets, strict=True)
+    ]
+    data = msgspec.json.encode(spec := replace(spec, sink=sinks))
+    (group,) = user_facts.split_submit(
+        [data], tenant=spec.tenant, key="", region=job.config.node.region, name=spec.name
+    )
+    companion = replace(
+        build_trial_job(build_companion(spec, replace(comparison, task=group.ids[0]), REQUESTED, rate)),
+        hints={"shards": 4},
+    )
+    async with open_job(build_trial_job(data), job.config, {}, "", is_command=True) as plugins:
+        task = ComparedTask(spec=data, state="succeeded", streams=await _choose_streams(plugins), copied_at="")
+
+        async def answer_call(call: Call[Any], /) -> Any:
+            if not isinstance(call, ReadComparedTask):
+                raise build_refusal(501, "not-known-here", "it needs a node")
+            return task
+
+        async def run_job(shard: ShardPlan | None) -> dict[str, Any]:
+            key = JobKey("diff", "diff", "shard", shard.key) if shard else JobKey("diff", "diff", "plan")
+            own = JobPlugins(
+                replace(companion, key=key, plan=shard), dataclasses.replace(plugins.process_host, ask=answer_call)
+            )
+            own.secret_values = plugins.secret_values
+            return await DiffJob(
+                own, lambda _: None, lambda error, step: classify_error(error, step, own.secret_values).message
+            ).run()
+
+        parts = [(shard.key, (await run_job(shard))["position"]) for shard in (await run_job(None))["plans"]]
+    streams = sum_results(parts, keys=True)
+    return DiffResult(
+        task=spec.name or "", state=choose_state(streams), quick=comparison.quick, repair=comparison.repair,
+        rows=sum(stream.rows for stream in streams), streams=streams,
+    )  # fmt: skip
+
+
+async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
+    """Decide the keys and the destinations of the streams as a copy does."""
+    source = await plugins.create_source()
+    try:
+        if collects_several_streams(plugins, source):
+            plans = await RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False)).choose_streams(source)
+        else:
+            plans = [*filter(None, [(await narrow_to_only_stream(plugins, source)).job.stream])]
+    finally:
+        await source.shutdown()
+    return {plan.name: StreamState(plan, published="copy") for plan in plans if not plan.status}

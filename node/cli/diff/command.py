@@ -1,0 +1,167 @@
+"""`collect diff`: compares the source of a task with its sinks."""
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+
+from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node.plurals import format_count
+from collect_node.schema.diff import DiffResult, StreamDiff, describe_stream_diff
+from node.cli.failures import UsageError, choose_exit_code, format_json, sanitize_text
+from node.cli.output import print_result, print_warning
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    Ref,
+    RepeatedOption,
+    Tenant,
+    call_mesh,
+    parse_value,
+)
+
+SHOWN_ROWS = 10
+"""The rows of each stream that the table names."""
+
+
+def compare_task(
+    ref: Annotated[Ref, Parameter(help="The task, by name or id. With SINK: a source as for `collect copy`.")],
+    sink: Annotated[str, Parameter(help="The sink of a copy. No node is needed then.", show_default=False)] = "",
+    /,
+    *,
+    stream: Annotated[
+        RepeatedOption,
+        Parameter(name=["--stream", "--table", "-t"], help="A table to compare; by default all. Wildcards work."),
+    ] = (),
+    quick: Annotated[Flag, Parameter(help="Compare only the numbers of rows.")] = False,
+    repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
+    rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
+    settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
+    last: Annotated[Flag, Parameter(help="Show the latest comparison instead of starting one.")] = False,
+    tenant: Tenant = None,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Compare the source of a task with its sink, and name the rows that differ.
+
+    On a table in use, a row counts only if it still differs after the task has caught up. `-o jsonl` prints one line
+    for each row that differs, and `-o json` the whole result. With two addresses in place of a task, it compares what
+    `collect copy SOURCE SINK` has copied, and needs no node.
+
+    Exit codes: 0 equal or all repaired, 1 rows differ, 3 something was not compared. For example:
+
+        collect diff orders
+        collect diff orders --repair
+    """
+    if quick and repair:
+        raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
+    if last and (sink or stream or quick or repair or rate):
+        raise UsageError("--last starts no comparison; give only the task")
+    if settings and not sink:
+        raise UsageError("--set needs a source and a sink; a task is compared as it was submitted")
+    options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate)}
+    if sink:
+        from node.cli.copy.arguments import CopyArguments
+        from node.cli.diff.addresses import compare_addresses
+        from node.spec.companions import Comparison
+
+        arguments = CopyArguments(source=ref, sink=sink, tables=stream, settings=settings)
+        comparison = Comparison(task="", quick=quick, repair=repair)
+        return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)
+
+    async def compare_sinks(client: AsyncClient) -> list[DiffResult]:
+        tasks = await client.find_tasks(ref, tenant=tenant)
+        return [await (client.get_diff(task.id) if last else _run_diff(client, task.id, options)) for task in tasks]
+
+    return print_results(call_mesh(endpoint, compare_sinks), output)
+
+
+def _parse_rate_flag(text: str | None) -> float | None:
+    from node.spec.units import parse_rate
+
+    try:
+        return None if text is None else parse_rate(parse_value(text))
+    except ValueError as error:
+        raise UsageError(f"--rate: {error}") from None
+
+
+async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any]) -> DiffResult:
+    """Show the progress on a terminal. Ctrl-C cancels the comparison."""
+    seen: list[DiffResult] = []
+
+    def show_progress(result: DiffResult) -> None:
+        if sys.stderr.isatty():
+            text = f"{result.progress or 0:.0%}, {format_count(result.rows, 'row')} read  {result.error or ''}"
+            print(f"\r{sanitize_text(text):.79}\x1b[K", end="", file=sys.stderr, flush=True)
+        seen[:] = [result]
+
+    try:
+        return await client.diff(task, **options, on_progress=show_progress)
+    except asyncio.CancelledError:
+        if seen:
+            with contextlib.suppress(ProblemError, Unreachable):
+                await client.cancel_diff(task)
+        raise
+    finally:
+        if sys.stderr.isatty():
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+def print_results(results: Sequence[DiffResult], output: Output) -> int:
+    """Print the comparisons of the tasks of one file, and return the exit code."""
+    streams = [
+        (_label_stream(results, result, stream), result, stream) for result in results for stream in result.streams
+    ]
+    if output == "table":
+        print(
+            *map(sanitize_text, _format_streams([(label, stream) for label, _, stream in streams])),
+            sep="\n",
+            end="\n" * bool(streams),
+        )
+    elif output == "json":
+        print_result(results[0] if len(results) == 1 else results, [], output)
+    else:
+        rows = [
+            {"task": result.name or result.task, "stream": stream.name, "sink": stream.sink, "kind": row.kind,
+             "key": row.key, "columns": row.columns, "repaired": row.repaired}
+            for _, result, stream in streams
+            for row in stream.differences
+        ]  # fmt: skip
+        print_result(rows, rows, output)
+        for label, _, stream in streams:
+            if stream.truncated or stream.error or stream.rejected or (stream.remaining and not stream.differences):
+                print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
+    for result in results:
+        if result.error or result.state == "running":
+            print_warning(f"{result.name or result.task} was not compared: {result.error or 'it is still running'}")
+    states = {result.state for result in results}
+    return choose_exit_code(failed="different" in states, partly=bool(states & {"incomplete", "running"}))
+
+
+def _label_stream(results: Sequence[DiffResult], result: DiffResult, stream: StreamDiff) -> str:
+    task = (result.name or result.task) if len(results) > 1 or not stream.name else ""
+    sink = f"(sink {stream.sink + 1})" if any(other.sink for other in result.streams) else ""
+    return " ".join(filter(None, (task, stream.name, sink)))
+
+
+def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
+    sizes = [f"{stream.rows:,}" for _, stream in streams]
+    label_width, size_width = max((len(label) for label, _ in streams), default=0), max(map(len, sizes), default=0)
+    for (label, stream), size in zip(streams, sizes, strict=True):
+        unit = "row " if stream.rows == 1 else "rows"
+        yield f"{label:<{label_width}}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"
+    for label, stream in streams:
+        if stream.differences or stream.notes:
+            yield from ("", f"{label}:")
+        for row in stream.differences[:SHOWN_ROWS]:
+            key = ", ".join(f"{name} = {format_json(value)}" for name, value in row.key.items())
+            columns = f" ({', '.join(row.columns)})" if row.columns else ""
+            yield f"  {row.kind:<9} {key:.200}{columns}{', repaired' * row.repaired}"
+        if stream.differences and (more := stream.missing + stream.extra + stream.changed - SHOWN_ROWS) > 0:
+            yield f"  and {more:,} more; `--last -o jsonl` lists {'the first ones' if stream.truncated else 'them'}"
+        yield from (f"  note: {note}" for note in stream.notes)

@@ -1,0 +1,300 @@
+"""Starts the comparison of a task's source with its sinks, and adds up its result from the shards of its companion."""
+
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from collect_node.plugin import Source
+from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
+from collect_node.schema.spec import PerSecond
+from collect_node.schema.tasks import TERMINAL, Run, Shard
+from gossip.versions import TYPED_PROTOCOL
+from node.api.context import record_change
+from node.api.request import IdempotencyKey
+from node.api.route import delete, get, post
+from node.api.signature import Param
+from node.calls import Call, handles
+from node.core.change_view import find_change_position
+from node.core.scheduling.run_start import find_cursor
+from node.core.scheduling.stream_state import collect_stream_states
+from node.core.task_view import TaskReader
+from node.execution.plugin_calls import ComparedTask, ReadComparedTask
+from node.problems import build_not_found, build_refusal
+from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
+from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
+from node.services.tasks.store import TaskStore, describe_changed_task, name_run
+from node.spec.companions import (
+    REQUESTED,
+    SCHEDULED,
+    Comparison,
+    build_companion,
+    explain_incomparable,
+    is_companion,
+    read_comparison,
+)
+from node.spec.model import RequestBody
+from plugins.registry import Registry
+from sharding.ids import parse_task_id
+from state import merge
+from state.commands import COMMAND_TYPES, StartRun
+from state.facts import FIRST_RUN, split_shard_key
+
+_CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 503, 507)}
+_COUNTS = ("rows", "sink_rows", "missing", "extra", "changed", "repaired", "newer", "kept", "unsettled", "rejected")
+
+
+class DiffBody(RequestBody):
+    """`quick`: compare only the numbers of rows. `repair`: rewrite the rows that differ. `streams`: compare only the
+    streams with these names or patterns. `rate`: rows to read from the source each second.
+    """
+
+    quick: bool = False
+    repair: bool = False
+    streams: Annotated[
+        list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]], msgspec.Meta(max_length=200)
+    ] = []
+    rate: PerSecond | None = None
+
+
+class StartDiff(Call[DiffResult], name="diff-start"):
+    """Any node -> a replica: start a comparison. A repeat with the same key starts no other."""
+
+    comparison: Comparison
+    rate: float | None
+    key: str
+
+
+class ReadDiff(Call[DiffResult], name="diff"):
+    """Any node -> a replica: read a comparison of the task with this id; by default the latest."""
+
+    id: str
+    run: str | None = None
+    keys: bool = True
+
+
+class CancelDiff(Call[DiffResult], name="diff-cancel"):
+    """Any node -> a replica: cancel the requested comparison of the task with this id."""
+
+    id: str
+    key: str
+
+
+class DescribeComparedTask(ReadComparedTask, name="diff-task"):
+    """The node of a companion's job -> a replica: the call that it has got from the job."""
+
+
+class TaskDiffs:
+    tag = "tasks"
+
+    def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
+        self._replicas, self._store, self._registry = replicas, store, registry
+
+    @post("/v1/tasks/{id}/diff", **_CHANGE)
+    async def start_diff(self, request: web.Request, task: PathTask, key: IdempotencyKey, body: DiffBody) -> DiffResult:
+        """Start to compare the task's source with its sinks. Read the result with GET and the `run` of the answer."""
+        task_id = await self._replicas.find_task_id(task)
+        comparison = Comparison(task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams)
+        result = await self._replicas.write(task_id.slot, StartDiff(comparison, body.rate, key))
+        record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
+        return result
+
+    @get("/v1/tasks/{id}/diff", **READ_TASK)
+    async def read_diff(
+        self,
+        task: PathTask,
+        *,
+        run: Annotated[str | None, Param("The comparison; by default the latest.")] = None,
+        summary: Annotated[bool, Param("Leave out the keys of the rows that differ.")] = False,
+    ) -> DiffResult:
+        """Read the progress or the result of a comparison. 404 if the task was never compared."""
+        return await self._replicas.read_about(task, lambda task_id: ReadDiff(task_id, run, not summary))
+
+    @delete("/v1/tasks/{id}/diff", **_CHANGE)
+    async def cancel_diff(self, task: PathTask, key: IdempotencyKey) -> DiffResult:
+        """Cancel the comparison that was last requested, if it is still running."""
+        task_id = await self._replicas.find_task_id(task)
+        return await self._replicas.write(task_id.slot, CancelDiff(str(task_id), key))
+
+    @handles
+    async def _start_diff(self, call: StartDiff) -> DiffResult:
+        store, comparison = self._store, call.comparison
+        store.health.require_disk_room()
+        task = store.open_task(comparison.task)
+        self._check_comparison(task, comparison)
+        companion = find_companion(store, task, REQUESTED)
+        if companion is None or not _find_started_run(companion, call.key):
+            if companion is not None and companion.get_state()[0] not in TERMINAL:
+                raise build_refusal(
+                    409, "running", "another comparison of the task is running; wait until it has ended"
+                )
+            spec = build_companion(task.effective.current, comparison, REQUESTED, call.rate)
+            await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
+            companion = find_companion(store, task, REQUESTED)
+        assert companion is not None
+        return await self._read_diff(ReadDiff(comparison.task, _find_started_run(companion, call.key)))
+
+    def _check_comparison(self, task: TaskReader, comparison: Comparison) -> None:
+        spec = task.effective.spec
+        if self._store.core.protocol < TYPED_PROTOCOL:
+            reason = "a member of the mesh still runs version 1.0.0; upgrade all nodes first"
+        elif comparison.quick and comparison.repair:
+            reason = "a quick comparison finds no rows to repair; leave out quick or repair"
+        elif is_companion(spec):
+            reason = f"it only compares the task {read_comparison(spec).task}"
+        else:
+            reason = explain_incomparable(self._registry.find_source(spec.source["plugin"]) or Source)
+        if reason:
+            raise build_refusal(409, "not-comparable", f"the task cannot be compared: {reason}")
+
+    @handles
+    async def _cancel_diff(self, call: CancelDiff) -> DiffResult:
+        store = self._store
+        companion = find_companion(store, store.open_task(call.id), REQUESTED)
+        if companion is not None and companion.get_state()[0] not in TERMINAL:
+            facts = store.build_facts(companion.id, [COMMAND_TYPES["cancel"]()], call.key)
+            await store.write_facts(companion.id.slot, facts)
+        return await self._read_diff(ReadDiff(call.id, keys=False))
+
+    @handles
+    async def _read_diff(self, call: ReadDiff) -> DiffResult:
+        task, comparisons = self._store.open_task(call.id), list[tuple[TaskReader, Run]]()
+        for kind in (REQUESTED, SCHEDULED):
+            if companion := find_companion(self._store, task, kind):
+                run = _find_run(companion, call.run, kind) if call.run else companion.describe_current_run()
+                comparisons += [(companion, run)] if run else []
+        if not comparisons:
+            which = f"no comparison {call.run[:64]!r}" if call.run else "not been compared yet; run `collect diff TASK`"
+            raise build_not_found(f"the task has {which}")
+        companion, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
+        return _describe_diff(task, companion, run, keys=call.keys)
+
+    @handles
+    async def _forward_call(self, call: ReadComparedTask) -> ComparedTask:
+        if (task := parse_task_id(call.id)) is None:
+            raise build_not_found(f"{call.id!r} is not a task id")
+        return await self._replicas.read(
+            task.slot, DescribeComparedTask(*msgspec.structs.astuple(call)), home_only=True
+        )
+
+    @handles
+    async def _describe_compared_task(self, call: DescribeComparedTask) -> ComparedTask:
+        store, key = self._store, uuid.uuid4().hex
+        task = store.open_possibly_deleted_task(call.id)
+        if task.desired.deleted:  # by a retention rule, for example
+            await update_companions(store, call.id, key)
+        if task.desired.deleted or task.group.tenant != call.tenant:
+            raise build_not_found(f"there is no task {call.id}")
+        if call.catch_up and task.get_state()[0] in ("scheduled", "succeeded", "partial"):
+            store.driver.compactor.restore_batch(task.id.slot, task.id.batch)
+            await store.write_facts(
+                task.id.slot, store.build_facts(task.id, [StartRun(name_run("run", task, key))], key)
+            )
+        return _describe_task(store.open_task(call.id), call.stream)
+
+
+def _find_started_run(companion: TaskReader, key: str) -> str | None:
+    """Return the run that the request with this key has started."""
+    return (
+        FIRST_RUN
+        if companion.group.key == key
+        else describe_changed_task(companion, f"{companion.id}|{key}").started_run
+    )
+
+
+def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
+    """The first run of a task has no request of its own."""
+    if (
+        (run := companion.find_run(name)) is None
+        and (name, kind) == (FIRST_RUN, REQUESTED)
+        and not companion.list_runs()
+    ):
+        return Run(id=name, state="cancelled" if companion.get_state()[0] == "cancelled" else "pending")
+    return run
+
+
+def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
+    generation, position = task.effective.generation, find_change_position(task.live_task)
+    states = collect_stream_states(task.facts)
+    if stream:
+        states = {name: state for name, state in states.items() if name == stream}
+        position = position and msgspec.structs.replace(
+            position, tables={at: state for at, state in position.tables.items() if at == stream}
+        )
+    ended = [run.finished_at for run in task.list_runs() if run.state in ("succeeded", "partial")]
+    return ComparedTask(
+        spec=msgspec.json.encode(task.effective.current),
+        state=task.get_state()[0],
+        last_run=task.get_last_run_state(),
+        copied_at=max(filter(None, ended), default=None),
+        legacy=task.live_task.is_legacy,
+        generation=generation,
+        streams={name: msgspec.structs.replace(state, source_state={}) for name, state in states.items()},
+        known=merge.merge_seen_fields(task.facts, generation),
+        cursor=None if position else find_cursor(task.live_task, generation),
+        covered=task.compute_coverage().covered,
+        changes=position,
+        dead_letters=Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)),
+    )
+
+
+def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:
+    comparison, has_ended = read_comparison(companion.effective.spec), run.state in TERMINAL
+    shards = companion.list_shards(run.id, slice(0, None))
+    streams = sum_results((_read_shard_result(at, has_ended=has_ended) for at in shards), keys=keys and has_ended)
+    result = DiffResult(
+        task=str(task.id), name=task.group.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
+        repair=comparison.repair, scheduled=companion.effective.spec.schedule is not None, started_at=run.started_at,
+        finished_at=run.finished_at, progress=run.progress, rows=run.records.read, streams=streams,
+    )  # fmt: skip
+    if not has_ended:
+        result.error = companion.describe_task().reason
+        return result
+    if run.state != "succeeded" and not any(stream.error for stream in streams):
+        result.error = run.error or f"the comparison was {run.state}"
+    result.state = choose_state(streams, is_complete=run.state == "succeeded")
+    return result
+
+
+def _read_shard_result(shard: Shard, *, has_ended: bool) -> tuple[str, Any]:
+    """The position of a finished shard is its result."""
+    if shard.state == "succeeded":
+        return shard.id, shard.position
+    return shard.id, {"error": shard.error or "the comparison has ended early"} if has_ended else None
+
+
+def sum_results(shards: Iterable[tuple[str, Any]], *, keys: bool) -> list[StreamDiff]:
+    """Add up the results of shards, which are given with their keys. None: the shard is not finished."""
+    totals, unfinished = dict[tuple[str, int], StreamDiff](), set[tuple[str, int]]()
+    for key, result in shards:
+        name, part = split_shard_key(key)
+        place = name, int(part.partition("-")[0])
+        total = totals.setdefault(place, StreamDiff(name=name, sink=place[1]))
+        if result is None:
+            unfinished.add(place)
+        else:
+            _add_result(total, msgspec.convert(result, StreamDiff), keys=keys)
+    for place in totals.keys() - unfinished:
+        totals[place].state = choose_state([totals[place]])
+    return [totals[place] for place in sorted(totals)]
+
+
+def choose_state(streams: Sequence[StreamDiff], *, is_complete: bool = True) -> DiffState:
+    """Return the worst outcome of these streams."""
+    if any(stream.remaining for stream in streams):
+        return "different"
+    if not is_complete or any(stream.error for stream in streams):
+        return "incomplete"
+    return "repaired" if any(stream.repaired for stream in streams) else "equal"
+
+
+def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
+    for name in _COUNTS:
+        setattr(total, name, getattr(total, name) + getattr(part, name))
+    total.columns = dict(Counter(total.columns) + Counter(part.columns))
+    total.differences += part.differences if keys else []
+    total.notes = [*dict.fromkeys([*total.notes, *part.notes])]
+    total.truncated, total.error = total.truncated or part.truncated, total.error or part.error

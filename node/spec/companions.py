@@ -1,0 +1,81 @@
+"""Defines the companion of a task: a hidden task whose runs compare the task's source with its sinks.
+
+A companion has the plugins, secrets and placement of its task, so the same nodes can run it. Its source has the extra
+option `compares`, which no user can submit. It never writes as a task does; see `node.execution.diff_job`.
+"""
+
+import re
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Source
+from collect_node.schema.spec import DiffSpec, Expectations, Limits, Retry, TaskSpec
+
+OPTION = "compares"
+REQUESTED, SCHEDULED = "diff", "scheduled-diff"
+"""A task has up to two companions, so that a schedule never inherits the options of a request."""
+DIFFERENT, REPAIRED, NOT_COMPARED = "rows differ from the source", "rows were repaired", "a comparison is incomplete"
+"""The causes of alerts. A shard reports them among its changed values, so that the run has their totals."""
+_NAME = re.compile(rf"[a-z0-9]+-[0-9a-f]+-[a-z0-9]+\.({REQUESTED}|{SCHEDULED})")
+_RETRY = Retry(attempts=5)
+_CONCURRENCY = 8
+"""Shards that run at once by default. Each has a connection to the source and one to the sink."""
+
+
+class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns."""
+
+    task: str
+    name: str | None = None
+    quick: bool = False
+    repair: bool = False
+    streams: list[str] = []
+
+
+def is_companion(spec: TaskSpec) -> bool:
+    return OPTION in spec.source
+
+
+def is_companion_name(name: str | None) -> bool:
+    return name is not None and name.endswith(REQUESTED) and _NAME.fullmatch(name) is not None
+
+
+def explain_incomparable(source: type[Source]) -> str:
+    """Say why a source cannot be read again for a comparison; "" if it can."""
+    if not source.replayable:
+        return "its source gives each record only once"
+    if not (source.captures_changes or source.modes & {"full", "range"}):
+        return "its source gives only new records, and cannot be read in full"
+    return ""
+
+
+def read_comparison(spec: TaskSpec) -> Comparison:
+    return msgspec.convert(spec.source[OPTION], Comparison)
+
+
+def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
+    """Return the canonical spec of a companion. `rate`: replaces that of the task."""
+    section, limits = spec.diff or DiffSpec(), spec.limits
+    timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
+    companion = TaskSpec(
+        name=f"{comparison.task}.{kind}",
+        source={**spec.source, OPTION: msgspec.to_builtins(comparison)},
+        sink=spec.sink,
+        transform=spec.transform,
+        streams=spec.streams,
+        tenant=spec.tenant,
+        isolated=spec.isolated,
+        priority=spec.priority,
+        placement=spec.placement,
+        limits=Limits(
+            rate=rate or section.rate or limits.rate,
+            rate_key=limits.rate_key,
+            concurrency=limits.concurrency or _CONCURRENCY,
+            shards=limits.shards,
+        ),
+        retry=_RETRY,
+        expect=Expectations(records=0, anomalies=False),
+        **timing,
+    )
+    return msgspec.json.encode(companion, order="deterministic")

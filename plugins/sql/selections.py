@@ -1,0 +1,50 @@
+"""Reads some rows of a source's relation by their primary key, for a comparison with their copy."""
+
+import contextlib
+from collections.abc import AsyncGenerator
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectContext, CollectRequest, ShardPlan
+from collect_node.plugin.copies import ALL_ROWS, RowSelection
+from plugins.sql.batches import read_batches
+from plugins.sql.database import Database, match_keys
+from plugins.sql.relation import Relation
+from plugins.sql.scan import KeysetScan
+from plugins.sql.shards import has_irregular_key, plan_shards
+
+KEYS_PER_STATEMENT = 200
+
+
+def _is_ordered_by_primary_key(table: Relation) -> bool:
+    return not table.keyless and table.primary_key == tuple(column.name for column in table.key)
+
+
+async def split_integer_key(db: Database, table: Relation, count: int) -> list[int]:
+    """Find the values of the key's first column that cut the rows into parts. It must be an integer."""
+    if not _is_ordered_by_primary_key(table) or await has_irregular_key(db, table):
+        return []
+    ordered = table.adapt_order(irregular=False, index_order=False)
+    plans = await plan_shards(db, ordered, CollectRequest(task="", run="", hints={"shards": count}))
+    cuts = [plan.end for plan in plans[:-1]]
+    return cuts if all(type(cut) is int for cut in cuts) else []
+
+
+async def read_selection(
+    db: Database, table: Relation, selection: RowSelection, context: CollectContext, empty: Batch
+) -> AsyncGenerator[Batch, None]:
+    """Yield at least the selected rows. `empty` has their stream and their schema, and comes first."""
+    yield empty
+    selection = selection if _is_ordered_by_primary_key(table) else ALL_ROWS
+    if (keys := selection.keys) is not None and not any(None in key for key in keys):
+        for start in range(0, len(keys), KEYS_PER_STATEMENT):
+            where = match_keys(db, table.key, keys[start : start + KEYS_PER_STATEMENT])
+            async for chunk in KeysetScan(db, table, table.order, [where]).read_chunks(None, None, 1000):
+                yield replace(empty, records=chunk.records, rejected=chunk.rejected)
+        return
+    is_whole = selection.above is None and selection.up_to is None
+    ordered = table.adapt_order(irregular=await has_irregular_key(db, table), index_order=is_whole)
+    context = replace(context, shard=ShardPlan(key="0", start=selection.above, end=selection.up_to))
+    async with contextlib.aclosing(read_batches(db, ordered, context, empty.stream, empty.schema)) as batches:
+        async for batch in batches:
+            yield batch

@@ -1,0 +1,162 @@
+"""`collect diff` on real nodes and a real PostgreSQL server. The differences are planted with plain SQL."""
+
+import asyncio
+import contextlib
+import json
+import random
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node import ProblemError
+from collect_node.schema.diff import DiffResult
+from tests.integration.test_postgresql_changes import (
+    BANK,
+    Replication,
+    connect,
+    generate_transaction,
+    start_replication,
+)
+from tests.scenarios.mesh import wait_until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+USERS = """CREATE TABLE users (id int PRIMARY KEY, email text, seen timestamptz NOT NULL);
+INSERT INTO users SELECT n, n || '@example.org', '2024-01-01Z'::timestamptz + n * interval '1.001 s'
+FROM generate_series(1, 12000) AS n"""
+
+
+@pytest.fixture
+async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(postgresql_logical, tmp_path) as replication:
+        yield replication
+
+
+def list_rows(result: DiffResult) -> set[tuple[Any, ...]]:
+    return {(at.name, row.kind, *row.key.values(), *row.columns) for at in result.streams for row in at.differences}
+
+
+async def change_sink(task: Replication, script: str) -> None:
+    async with connect(task.sink) as connection:
+        await connection.execute(script)
+
+
+async def run_command(task: Replication, *words: str) -> tuple[int, str]:
+    command = [str(Path(sys.executable).with_name("collect")), *words, "--url", task.mesh.nodes[0].url]
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    output, _ = await process.communicate()
+    return await process.wait(), output.decode()
+
+
+@contextlib.asynccontextmanager
+async def keep_writing(task: Replication) -> AsyncIterator[None]:
+    """Change random rows, count up in one row, and flip the others of its table back and forth."""
+    stop, chance = asyncio.Event(), random.Random(1)
+
+    async def write_rows() -> None:
+        async with connect(task.source) as connection:
+            while not stop.is_set():
+                await connection.execute(generate_transaction(chance))
+                await connection.execute("UPDATE hot SET n = CASE id WHEN 0 THEN n + 1 ELSE (random() < 0.5)::int END")
+                await asyncio.sleep(0.02)
+
+    writer = asyncio.create_task(write_rows())
+    try:
+        yield
+    finally:
+        stop.set()
+        await writer
+
+
+async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Replication) -> None:
+    hot = "CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot SELECT generate_series(0, 50), 0"
+    await task.change_source(f"{BANK}; {USERS}; {hot}")
+    await task.client.submit(task.build_spec({"idle_timeout": "never"}))
+
+    async def is_loaded() -> bool:
+        changes = (await task.client.get_task("follow")).changes
+        return changes is not None and changes.streaming == 5
+
+    await wait_until(is_loaded, "the first load", 120)
+    await change_sink(
+        task,
+        "DELETE FROM users WHERE id IN (1, 12000); UPDATE users SET email = NULL WHERE id = 6000; "
+        "INSERT INTO users VALUES (-5, '', now()); UPDATE notes SET body = 'x' WHERE id = 24000",
+    )
+    planted = {
+        ("users", "missing", 1), ("users", "missing", 12000), ("users", "changed", 6000, "email"),
+        ("users", "extra", -5), ("notes", "changed", "0", 24000, "body"),
+    }  # fmt: skip
+    async with keep_writing(task):
+        found = await task.client.diff("follow")
+        assert (found.state, list_rows(found)) == ("different", planted), found
+        assert not any(stream.error for stream in found.streams)
+        assert len([at for at in await task.client.list_shards(found.companion) if at.id.startswith("users/")]) == 4
+        repaired = await task.client.diff("follow", repair=True, streams=["users", "notes"])
+        assert (repaired.state, list_rows(repaired)) == ("repaired", planted), repaired
+    await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "an equal mirror", 60)
+    assert (await task.client.diff("follow")).state == "equal"
+    assert [at.name for at in (await task.client.list_tasks()).items] == ["follow"]
+    await task.client.delete_task("follow")
+    with pytest.raises(ProblemError, match="deleted"):
+        await task.client.get_task(found.companion)
+
+
+async def test_an_incremental_task_is_compared_after_its_transforms(task: Replication) -> None:
+    await task.change_source(USERS)
+    await task.client.store_secret("MASK", "a key of some length")
+    fields = {
+        "plugin": "fields", "where": "id != 7", "rename": {"id": "user_id"}, "set": {"loaded": "{load_time}"},
+        "mask": {"email": "hash"}, "mask_key": {"secret": "MASK"},
+    }  # fmt: skip
+    await task.client.run({
+        "name": "users", "mode": "incremental", "incremental": {"field": "seen"}, "transform": [fields],
+        "source": {"plugin": "sql", "url": task.source.url, "schema": "public"},
+        "sink": {"plugin": "sql", "url": task.sink.url, "table": "{stream}"},
+    })  # fmt: skip
+    await task.change_source(
+        "UPDATE users SET seen = now() WHERE id = 3; INSERT INTO users VALUES (0, '', now()); "
+        "DELETE FROM users WHERE id = 4"
+    )
+    code, text = await run_command(task, "diff", "users")
+    assert (code, text.splitlines()[0]) == (0, "users   11,999 rows   equal; 2 newer than the last run, 1 kept"), text
+    await change_sink(task, "UPDATE users SET email = 'x' WHERE user_id = 9")
+    code, text = await run_command(task, "diff", "users", "-o", "jsonl")
+    assert (code, [json.loads(line)["key"] for line in text.splitlines()]) == (1, [{"user_id": 9}])
+    assert "1 changed (email)" in (await run_command(task, "show", "users"))[1]
+    assert (await task.client.diff("users", repair=True)).state == "repaired"
+    assert len(task.sink.fetch_rows("SELECT email FROM users WHERE user_id = 9")[0]["email"]) > 20
+    unknown = await task.client.diff("users", streams=["user"])
+    assert (unknown.state, unknown.error) == ("incomplete", "the task has no stream 'user'; it has users")
+
+
+async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replication) -> None:
+    await task.change_source(USERS)
+    spec: dict[str, Any] = {
+        "name": "users",
+        "source": {"plugin": "sql", "url": task.source.url, "table": "users"},
+        "sink": [
+            {"plugin": "sql", "url": task.sink.url, "table": "users"},
+            {"plugin": "parquet", "path": "lake"},
+            {"plugin": "discard"},
+        ],
+        "limits": {"shards": 1},
+    }
+    await task.client.run(spec)
+    quick = await task.client.diff("users", quick=True)
+    assert [quick.state, *(at.state for at in quick.streams)] == ["incomplete", "equal", "equal", "incomplete"], quick
+    await change_sink(task, "UPDATE users SET email = ''")
+    await task.client.apply(spec | {"diff": {"schedule": "every 2s"}})
+
+    async def find_alert() -> str | None:
+        alerts = await task.client.list_alerts()
+        return next((str(at) for at in alerts if "rows differ" in str(at)), None)
+
+    await task.client.change_settings({"alerts.wait": 0})
+    assert "12,000 in the sink" in await wait_until(find_alert, "the alert", 90)
+    await task.client.apply(spec)
+    stream = (await task.client.diff("users")).streams[0]
+    assert (stream.changed, stream.truncated) == (12000, True)
+    assert 1000 < len(stream.differences) < 12000
