@@ -53,7 +53,7 @@ def check_streams(
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, _MIXED, remedy=remedy)
             elif (
-                separate and source.captures_changes and not (is_file or sink.separates_streams or sink.stream_options)
+                separate and source.captures_changes and not (is_file or sink.separates_streams or sink.mirrors_changes)
             ):
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
                 problems.add(pointer, "cannot take the changes of several tables", remedy=remedy)
@@ -77,9 +77,9 @@ def check_streams(
 def _writes_into_source(source: PluginTable, sink: PluginTable) -> bool:
     """Check for the same address as it is written. Another name of the same server is not noticed."""
     is_same_place = "url" in sink and all(source.get(key) == sink.get(key) for key in ("url", "schema", "connection"))
-    name = source.get("stream") or source.get("table") or streams.PLACEHOLDER
-    written = str(sink.get("table")).replace(streams.PLACEHOLDER, str(name))
-    return is_same_place and written == (source.get("table") or streams.PLACEHOLDER)
+    followed = source.get("table") or source.get("collection") or streams.PLACEHOLDER
+    written = str(sink.get("table") or sink.get("collection"))
+    return is_same_place and written.replace(streams.PLACEHOLDER, str(source.get("stream") or followed)) == followed
 
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

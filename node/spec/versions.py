@@ -18,7 +18,9 @@ _NEW_OPTIONS: dict[str, dict[str, tuple[str, ...]]] = {
         "jsonl": (*_FILE_OPTIONS, "types"), "lines": _FILE_OPTIONS, "parquet": _FILE_OPTIONS,
         "mongodb": ("timeout",), "mongodb-changes": ("timeout",),
     },
-    "sink": {"csv": ("compact",), "jsonl": ("compact",), "parquet": ("compact",), "mongodb": ("timeout",)},
+    "sink": {
+        "csv": ("compact",), "jsonl": ("compact",), "parquet": ("compact",), "mongodb": ("timeout", "on_delete"),
+    },
 }  # fmt: skip
 _CHANGE_SOURCES = ("postgresql-changes", "mysql-changes", "mongodb-changes")
 """Version 1.0.0 lacks the first, and keeps other positions for the others."""

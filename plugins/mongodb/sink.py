@@ -6,6 +6,8 @@ transactions: there the position follows the batch, and after a crash the batch 
 
 `append` and `replace` write into a staging collection until the run is published; see `plugins.mongodb.staging`.
 
+The records of a source that captures changes take another way; see `plugins.mongodb.mirror`.
+
 Positions are in the collection `_collect_positions`, one document for each shard.
 """
 
@@ -13,12 +15,11 @@ import contextlib
 import datetime as dt
 import functools
 import uuid
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import bson
 import msgspec
-from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
@@ -42,22 +43,25 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import NULL, Type
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.copies import CollectionCopy
+from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDelete, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
+from plugins.mongodb.values import RAW_OPTIONS
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
 
-_RAW_OPTIONS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 DOLLAR = ord("$")
 MAX_DOCUMENT_BYTES = 16_000_000
 """Bytes of a document. MongoDB's limit of 16 MiB includes what the sink adds."""
+MAX_MIRRORED_BYTES = 16 << 20
+"""The same in a mirror, which must take every document of another MongoDB."""
 
 
 class MongoSinkOptions(MongoOptions, kw_only=True):
@@ -69,6 +73,18 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)
+    on_delete: Annotated[
+        OnDelete,
+        about(
+            "For a [mirror](../changes.md#the-mirror): what happens to documents that were deleted in the source. "
+            "`soft_delete` writes the time into the field `_deleted_at`.",
+            "delete",
+        ),
+    ] = "keep"
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        if self.on_delete != "keep" and usage.mode != "upsert":
+            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -83,7 +99,7 @@ class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    typed = True
+    typed = mirrors_changes = True
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:
@@ -95,6 +111,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         self._mongo = MongoConnection(self.options, context.network)
         self._buffer = WriteBuffer()
         self._staging: StagingCollection | None = None
+        self._changes: ChangeCollections | None = None
 
     @property
     def needs_commit(self) -> bool:
@@ -105,7 +122,11 @@ class MongoSink(Sink[MongoSinkOptions]):
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
-            if context.mode == "upsert":
+            if context.changes and (context.mode == "upsert" or not self.context.legacy):
+                await self._open_changes()
+            elif self.options.on_delete != "keep":
+                raise Permanent("on_delete needs a source of changes, such as mongodb-changes", code="options")
+            elif context.mode == "upsert":
                 await verify.restart_emptied_upsert(self._target, context)
                 await self._prepare_upsert()
             else:
@@ -113,8 +134,21 @@ class MongoSink(Sink[MongoSinkOptions]):
                 await self._staging.open()
             return await self._load_checkpoint()
 
+    async def _open_changes(self) -> None:
+        if STREAM_PLACEHOLDER in self.options.url and not self.context.legacy:
+            raise Permanent("the changes of all tables go into one database; remove {stream} from url", code="options")
+        self._changes = ChangeCollections(
+            self._target, self._context, self.context, self.options.on_delete, await self._has_transactions()
+        )
+        await self._changes.open()
+
     async def write(self, batch: Batch) -> None:
         documents = self._encode_batch(batch)
+        if self._changes is not None:
+            if batch.change is None or batch.change.continues:  # otherwise it is a checkpoint
+                with translate_mongo_errors(self.options):
+                    await self._changes.add_batch(batch, documents)
+            return
         if self._staging is not None:
             with translate_mongo_errors(self.options):
                 await self._staging.write(documents)
@@ -122,7 +156,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         from pymongo import ReplaceOne
 
         writes: list[Any] = [
-            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data, _RAW_OPTIONS), upsert=True)
+            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data, RAW_OPTIONS), upsert=True)
             for data in documents
         ]
         self._buffer.add(batch.end, writes, sum(map(len, documents)))
@@ -133,6 +167,11 @@ class MongoSink(Sink[MongoSinkOptions]):
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps, self._max_cursor = self._buffer.take_batches(), to.max_cursor
         with translate_mongo_errors(self.options):
+            if (changes := self._changes) is not None:
+                await changes.commit(
+                    lambda at: self._advance_checkpoint(expected, to.position, changes.count, session=at)
+                )
+                return
             if self._staging is not None:
                 await self._advance_checkpoint(expected, to.position, *self._staging.seal_commit())
                 return
@@ -188,7 +227,8 @@ class MongoSink(Sink[MongoSinkOptions]):
         except RecordError as error:
             raise Permanent(f"a document of the repair is refused: {error.reason}", code="not-repairable") from None
         with translate_mongo_errors(self.options):
-            write = functools.partial((await self._open_copy(copy)).repair_documents, repair, encoded, {})
+            mark = build_mark(self.options.on_delete) if copy.changes else {}
+            write = functools.partial((await self._open_copy(copy)).repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
             async with (await self._mongo.get_client()).start_session() as session:
@@ -196,7 +236,8 @@ class MongoSink(Sink[MongoSinkOptions]):
 
     async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
         live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
-        return CollectionCopy(await self._mongo.get_collection(), copy.key, live)
+        name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
+        return CollectionCopy(await self._mongo.get_collection(name), copy.key, live)
 
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):
@@ -274,28 +315,30 @@ class MongoSink(Sink[MongoSinkOptions]):
     def _encode_batch(self, batch: Batch) -> list[bytes]:
         """Encode the records as BSON. Raises RecordError if MongoDB cannot hold one."""
         encoder = DocumentEncoder(batch.schema, batch.records, self.options.types, legacy=self.context.legacy)
-        documents = [self._encode_record(record, encoder) for record in batch.records]
+        key = self._context.key if self._changes is None else batch.schema.key
+        documents = [self._encode_record(record, encoder, key) for record in batch.records]
         for (field, reason), count in encoder.changed.items():
             self.context.count_changed_values(field, reason, count)
         return documents
 
-    def _encode_record(self, record: Record, encoder: DocumentEncoder) -> bytes:
-        for field in self._context.key:
+    def _encode_record(self, record: Record, encoder: DocumentEncoder, key: Sequence[str]) -> bytes:
+        changes = self._changes
+        for field in key:
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
-            data = encoder.encode_record(record)
+            data = encoder.encode_record(record if changes is None else changes.convert_record(record))
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
-        if len(data) > MAX_DOCUMENT_BYTES:
-            raise RecordError(record, f"the record has more than {MAX_DOCUMENT_BYTES} bytes", code="value")
+        if len(data) > (limit := MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES):
+            raise RecordError(record, f"the record has more than {limit} bytes", code="value")
         if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
         return data
 
     def _build_key_filter(self, data: bytes) -> dict[str, Any]:
         """Match the key with `$eq`: an object in a record is a value, never an operator."""
-        document = RawBSONDocument(data, _RAW_OPTIONS)
+        document = RawBSONDocument(data, RAW_OPTIONS)
         return {field: {"$eq": document[field]} for field in self._context.key}
 
     async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:

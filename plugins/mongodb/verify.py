@@ -31,7 +31,8 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:
-    documents, known = await _count_documents(target), (await _read_state(target, task)).get("min_documents", 0)
+    documents, state = await _count_documents(target), await _read_state(target, task)
+    known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
     return SinkContent(history=history, has_records=documents > 0, is_foreign=other is not None or documents > known)
@@ -85,7 +86,11 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext) -> No
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
     repeats upserts.
     """
-    if context.mode == "upsert" and not context.consumed and not await target.find_one({}, {"_id": 1}):
+    if (
+        context.mode == "upsert"
+        and not (context.consumed or context.changes)
+        and not await target.find_one({}, {"_id": 1})
+    ):
         committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
         await target.database[POSITIONS].delete_many(committed)
 

@@ -7,15 +7,24 @@ import random
 import sqlite3
 import threading
 import uuid
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from bson import Decimal128, Int64, ObjectId
 from pymongo import MongoClient
 from pymongo.database import Database
 
 from collect_node import AsyncClient, RunFailed
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, Schema, SinkContext
+from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.testing import make_context
+from plugins.mongodb.mirror import TRANSACTION_WRITES
+from plugins.mongodb.sink import MongoSink
+from tests.integration import test_postgresql_changes as postgresql
+from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until
 from tests.servers import run_mongodb
 
@@ -42,6 +51,9 @@ class Replication:
             **source,
         }
         return {"name": "follow", "mode": "incremental", "source": source, "sink": sink}
+
+    def build_mongo_sink(self, **options: Any) -> dict[str, Any]:
+        return {"plugin": "mongodb", "url": f"{self.server}/{self.copy.name}", "collection": "{stream}", **options}
 
     async def run_task(self, sink: dict[str, Any] = SQL, **source: Any) -> None:
         """Run the task to its end. The first call submits it. Raises if the run fails."""
@@ -210,3 +222,86 @@ async def test_a_history_has_the_values_of_each_update(task: Replication) -> Non
     assert task.select_rows("""SELECT _change, a, "in" ->> 'n' FROM rows ORDER BY rowid""") == [
         ("read", 0, 0), ("update", 0, 1), ("update", 0, 2), ("update", None, 2), ("delete", None, None),
     ]  # fmt: skip
+
+
+# ---- the sink
+
+
+async def test_a_mirror_in_mongodb_is_exact(task: Replication) -> None:
+    source, chance = task.source, random.Random(0)
+    create_bank(source)
+    ids = [*range(300), *map(str, range(300)), *(ObjectId() for _ in range(300)), 2.5, b"x", DAY, {"b": DAY, "a": 2}]
+    source.mixed.insert_many([{"_id": one, "n": Int64(1), "in": [{"d": Decimal128("1.10")}]} for one in ids])
+    source.out.insert_one({"_id": 0})
+    with keep_writing(lambda: commit_transaction(source, chance)):
+        running = asyncio.create_task(task.run_task(task.build_mongo_sink(on_delete="delete")))
+        await asyncio.wait([running], timeout=3)
+    await running
+    task.copy.out.create_index("n")
+    source.mixed.update_many({}, {"$unset": {"n": 1}, "$set": {"in.0.at": DAY, "none": None}})
+    source.mixed.delete_many({"_id": {"$in": ids[::7]}})
+    for number in range(3):
+        source.mixed.update_one({"_id": number + 1}, {"$set": {"text": "x" * ((16 << 20) - 200)}})
+    source.accounts.aggregate([{"$out": "out"}])
+    await task.run_task()
+    names = sorted(source.list_collection_names())
+    assert [name for name in names if repr(find_all(task.copy, name)) != repr(find_all(source, name))] == []
+    assert sorted(task.copy.list_collection_names()) == ["_collect_positions", "_collect_tasks", *names]
+    assert "n_1" in task.copy.out.index_information()
+
+    task.copy.savings.drop()
+    source.savings.insert_one({"_id": -1})
+    with pytest.raises(RunFailed, match="'savings' has been dropped"):
+        await task.run_task()
+
+
+@pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
+async def test_postgresql_is_mirrored_in_mongodb(task: Replication, postgresql_logical: str, on_delete: str) -> None:
+    source, chance = ScratchDatabase(postgresql_logical), random.Random(0)
+
+    async def change_source(*scripts: str) -> None:
+        async with postgresql.connect(source) as connection:
+            for script in scripts:
+                await connection.execute(script)
+        await task.run_task(task.build_mongo_sink(on_delete=on_delete), plugin="postgresql-changes", url=source.url)
+        for name in ("accounts", "notes", "visits")[: 3 if on_delete == "delete" else 2]:
+            rows = source.fetch_rows(f"SELECT * FROM {name}")
+            copies = task.copy[name].find({"_deleted_at": None}, {"_id": 0, "_change": 0, "_changed_at": 0})
+            assert Counter(repr(sorted(row.items())) for row in copies) == Counter(
+                repr(sorted(row.items())) for row in rows
+            )
+
+    await change_source(postgresql.BANK.replace("25000", "500"))
+    await change_source(*(postgresql.generate_transaction(chance) for _ in range(200)))
+    await change_source(
+        "TRUNCATE notes, visits; INSERT INTO notes VALUES ('x', 1, NULL); INSERT INTO visits VALUES (1)"
+    )
+    await change_source("DELETE FROM accounts WHERE id < 9; ALTER TABLE accounts RENAME photo TO picture")
+    assert bool(task.copy.accounts.count_documents({"id": {"$lt": 9}})) == (on_delete != "delete")
+    await task.client.delete_task("follow")
+
+
+async def test_a_history_in_mongodb(task: Replication) -> None:
+    task.source.rows.insert_one({"_id": 1, "a": 0})
+    await task.run_task(task.build_mongo_sink(mode="append"))
+    task.source.rows.update_one({"_id": 1}, {"$inc": {"a": 1}})
+    task.source.rows.delete_one({"_id": 1})
+    await task.run_task()
+    history = [(one["_source_id"], one["_change"], one.get("a")) for one in task.copy.rows.find()]
+    assert history == [(1, "read", 0), (1, "update", 1), (1, "delete", None)]
+
+
+async def test_a_writer_that_was_frozen_cannot_commit(mongodb: str) -> None:
+    options = MongoSink.Options(url=f"{mongodb}/frozen", collection="{stream}")
+    context = SinkContext(task="t", run="1", shard="0", mode="upsert", changes=True)
+    old, new = MongoSink(), MongoSink()
+    for sink in (old, new):
+        await sink.initialize(make_context(options))
+        await sink.open(context)
+        records = [{"_id": number, "is_new": sink is new} for number in range(TRANSACTION_WRITES + 1)]
+        await sink.write(Batch("rows", records, None, 1, schema=Schema(key=("_id",)), change=ChangeStep()))
+    with pytest.raises(PositionMoved):
+        await old.commit(None, Checkpoint(1))
+    with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
+        assert client.frozen.rows.count_documents({}) == 0
+    await asyncio.gather(old.shutdown(), new.shutdown())

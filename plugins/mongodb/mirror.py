@@ -1,0 +1,308 @@
+"""Stores the changes of several tables as a mirror or as a history; see `collect_node.plugin.changes`.
+
+A commit is one transaction with the position. If it is too large for that, earlier transactions take its first writes
+by key, which can be repeated. Each transaction begins by updating the task's document in `TASKS`, provided that it
+still names this `writer`. So a node that was frozen can write nothing after another one has opened the sink.
+
+A load fills a hidden collection, which is then renamed. A transaction cannot rename, so the commit of a swap only lists
+it in the task's document. The same writer, or else the next one, carries it out before any other write.
+"""
+
+import contextlib
+import dataclasses
+import datetime as dt
+import hashlib
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, Literal, NamedTuple
+
+import bson
+from bson.objectid import ObjectId
+from bson.raw_bson import RawBSONDocument
+
+from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.staging import RUNS, match_run
+from plugins.mongodb.values import RAW_OPTIONS
+from plugins.mongodb.verify import TASKS, has_other_writer
+from plugins.runs import rank_run
+
+OnDelete = Literal["keep", "delete", "soft_delete"]
+STREAM_PLACEHOLDER, DELETED_AT, SOURCE_ID, KEY_INDEX = "{stream}", "_deleted_at", "_source_id", "collect_key"
+TRANSACTION_WRITES, TRANSACTION_BYTES = 10_000, 8 << 20
+"""A transaction must fit into the server's cache, and end within a minute."""
+NAMESPACE_NOT_FOUND, NAMESPACE_EXISTS, INDEX_CONFLICT = 26, 48, 85
+
+
+class _Write(NamedTuple):
+    """`operation`: one for `bulk_write`; None deletes all documents. `is_repeatable`: twice is the same as once."""
+
+    collection: str
+    operation: Any
+    size: int = 0
+    is_repeatable: bool = True
+
+
+@dataclasses.dataclass(eq=False)
+class ChangeCollections:
+    """The collections of one shard. `pattern`: the collection of the options, whose name may have a placeholder."""
+
+    pattern: Collection
+    context: SinkContext
+    plugin: PluginContext
+    on_delete: OnDelete
+    has_transactions: bool
+
+    def __post_init__(self) -> None:
+        self._database, self._tasks = self.pattern.database, self.pattern.database[TASKS]
+        self._fence = {**self._match_state(self.pattern.name), "writer": ObjectId()}
+        self._writes: dict[Any, list[_Write]] = {}
+        """A collection and a key -> the writes that lead to its last version. Other writes have a key of their own."""
+        self._swaps: dict[str, ChangeStep] = {}
+        self._states: dict[str, dict[str, Any]] = {}
+        self._indexed: set[tuple[str, tuple[str, ...]]] = set()
+        self._expected: dict[str, str] = {}
+        """The collections that the next commit needs -> the visible one for which each stands."""
+        self.count = 0
+
+    def _match_state(self, name: str) -> dict[str, Any]:
+        return {"_id": f"{self.context.task} {name}"}
+
+    async def _update_state(self, name: str, **fields: Any) -> None:
+        change = {"$set": {"task": self.context.task, "collection": name, **fields}}
+        await self._tasks.update_one(self._match_state(name), change, upsert=True)
+        self._states.pop(name, None)
+
+    async def _get_state(self, name: str) -> dict[str, Any]:
+        """Read what is known of a collection. `mirrored`: it was swapped in. `shared`: see `_is_shared`."""
+        if name not in self._states:
+            self._states[name] = await self._tasks.find_one(self._match_state(name)) or {}
+        return self._states[name]
+
+    async def open(self) -> None:
+        """Shut out earlier writers, and finish their swaps. Raises Permanent if a newer run has opened the sink."""
+        name, opened = self.pattern.name, (self.context.generation, self.context.run)
+        if (last := (await self._get_state(name)).get("opened")) and rank_run(*last) > rank_run(*opened):
+            raise Permanent(f"run {self.context.run} was superseded by run {last[1]}", code="superseded")
+        await self._update_state(name, writer=self._fence["writer"], opened=opened, min_documents=0)
+        await self._finish_swaps((await self._get_state(name)).get("swaps", []))
+
+    # ---- the batches
+
+    def convert_record(self, record: Record) -> Record:
+        """Return the record as it is stored. A history has many versions of one `_id`, so it renames that."""
+        if self.context.mode != "upsert":
+            return {SOURCE_ID if name == "_id" else name: value for name, value in record.items()}
+        dropped = CHANGE_FIELDS if self.on_delete == "delete" else ()
+        return {name: value for name, value in record.items() if name not in dropped}
+
+    async def add_batch(self, batch: Batch, documents: Sequence[bytes]) -> None:
+        """Keep a batch for the next commit. `documents`: its records after `convert_record`, encoded."""
+        step, name = batch.change or ChangeStep(), self.pattern.name
+        name = name if self.plugin.legacy else name.replace(STREAM_PLACEHOLDER, batch.stream)
+        target = self._name_hidden(name, step.load) if step.load else name
+        if step.action == "begin":
+            await self._begin_load(name, target)
+        elif step.load or (await self._get_state(name)).get("mirrored"):
+            self._expected[target] = name
+        elif self.context.mode == "upsert" and "shared" not in await self._get_state(name):
+            await self._update_state(name, shared=await self._is_shared(name))
+        if step.action == "swap":
+            self._swaps[name] = step
+        elif step.action == "truncate":
+            if not step.load and await self._is_shared(name):
+                raise Permanent(
+                    f"the source has emptied its table, but the collection {name!r} also has documents from "
+                    f"elsewhere; drop it, and run `{self.plugin.refresh_command}`",
+                    code="table-taken",
+                )
+            self._writes[object()] = [_Write(target, None)]
+        elif not step.action:
+            key = batch.schema.key if self.context.mode == "upsert" else ()
+            await self._create_key_index(target, key)
+            for record, data in zip(batch.records, documents, strict=True):
+                self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
+            self.count += len(documents)
+
+    def _add_record(self, target: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
+        from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+
+        document, deletes = RawBSONDocument(data, RAW_OPTIONS), self.on_delete == "delete"
+        if not key and not (is_delete and deletes):
+            self._writes[object()] = [_Write(target, InsertOne(document), len(data), is_repeatable=False)]
+            return
+        query = {field: {"$eq": document[field]} for field in key or document}  # an object is never an operator
+        identity = (target, bson.encode(query)) if key else object()
+        earlier = self._writes.pop(identity, [])
+        if not is_delete:
+            self._writes[identity] = [_Write(target, ReplaceOne(query, document, upsert=True), len(data))]
+        elif deletes:
+            self._writes[identity] = [_Write(target, DeleteOne(query), len(data), is_repeatable=bool(key))]
+        else:
+            mark = UpdateOne(query, {"$set": build_mark(self.on_delete, document.get(CHANGED_AT))})
+            self._writes[identity] = [*earlier, _Write(target, mark, len(data))]
+
+    async def _create_key_index(self, target: str, key: tuple[str, ...]) -> None:
+        if key not in ((), ("_id",)) and (target, key) not in self._indexed:
+            await self._require_collections()
+            with _ignore_failure(INDEX_CONFLICT):  # it exists under another name
+                await self._database[target].create_index([(field, 1) for field in key], unique=True, name=KEY_INDEX)
+        self._indexed.add((target, key))
+
+    # ---- the commit
+
+    async def commit(self, advance: Callable[[Any], Awaitable[None]]) -> None:
+        """Store the batches. `advance(session)` moves the position. Raises PositionMoved."""
+        writes = [write for writes in self._writes.values() for write in writes]
+        loads, self._writes, self._swaps = self._swaps, {}, {}
+        await self._require_collections()
+        swaps = [await self._prepare_swap(name, step) for name, step in loads.items()]
+        part, last, size = list[_Write](), list[_Write](), 0
+        for write in writes:
+            if write.operation is None:
+                await self._store_writes(part)
+                await self._truncate_collection(write.collection)
+                part, last, size = [], [kept for kept in last if kept.collection != write.collection], 0
+            elif not write.is_repeatable:
+                last.append(write)
+            else:
+                if part and (len(part) >= TRANSACTION_WRITES or size + write.size > TRANSACTION_BYTES):
+                    await self._store_writes(part)
+                    part, size = [], 0
+                part.append(write)
+                size += write.size
+        await self._store_writes([*part, *last], advance, swaps)
+        self.count = 0
+        await self._finish_swaps(swaps)
+
+    async def _store_writes(
+        self, writes: Sequence[_Write], advance: Callable[[Any], Awaitable[None]] | None = None, swaps: Any = ()
+    ) -> None:
+        by_collection: dict[str, list[Any]] = {}
+        for write in writes:
+            by_collection.setdefault(write.collection, []).append(write.operation)
+
+        async def store(session: Any) -> None:
+            change = {"$inc": {"transactions": 1}, "$set": {"swaps": [*swaps]}}
+            if not (await self._tasks.update_one(self._fence, change, session=session)).matched_count:
+                raise PositionMoved(None)
+            for name, operations in by_collection.items():
+                await self._database[name].bulk_write(operations, session=session)
+            if advance is not None:
+                await advance(session)
+
+        if not self.has_transactions:
+            await store(None)
+            return
+        async with self._database.client.start_session() as session:
+            await session.with_transaction(store)
+
+    async def _truncate_collection(self, name: str) -> None:
+        from pymongo import DeleteMany, UpdateMany
+
+        deletes = self.on_delete == "delete"
+        rest = {} if deletes else {CHANGE: {"$ne": "delete"}}
+        cursor = self._database[name].with_options(codec_options=RAW_OPTIONS).find(rest, {"_id": 1})
+        async with cursor:
+            while documents := await cursor.to_list(TRANSACTION_WRITES // 10):
+                query = {"_id": {"$in": [document["_id"] for document in documents]}}
+                operation = DeleteMany(query) if deletes else UpdateMany(query, {"$set": build_mark(self.on_delete)})
+                await self._store_writes([_Write(name, operation)])
+
+    async def _require_collections(self) -> None:
+        """Raise Permanent if a collection is gone. The changes alone would make an incomplete one."""
+        expected, self._expected = self._expected, {}
+        existing = await self._database.list_collection_names(filter={"name": {"$in": [*expected]}}) if expected else []
+        for target in expected.keys() - {*existing}:
+            raise Permanent(
+                f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete; to "
+                f"load it again, run `{self.plugin.refresh_command}`",
+                code="sink-behind",
+            )
+
+    # ---- loads
+
+    def _name_hidden(self, name: str, load: str) -> str:
+        digest = hashlib.blake2b(f"{self.context.task} {name}".encode(), digest_size=8).hexdigest()
+        return f"{INTERNAL_PREFIX}{digest}_{load}"
+
+    async def _is_shared(self, name: str) -> bool:
+        """Check whether a collection has documents that this task has not written as a mirror."""
+        visible, task = self._database[name], self.context.task
+        if not await visible.find_one({}, {"_id": 1}):
+            return False
+        if await has_other_writer(visible, task):
+            return True
+        if await self._database[RUNS].find_one(match_run(visible, task, "0")):  # the user has let the task take it over
+            return False
+        return bool((await self._get_state(name)).get("shared", True))
+
+    async def _begin_load(self, name: str, hidden: str) -> None:
+        options = await self._database[name].options()
+        with _ignore_failure(NAMESPACE_EXISTS):
+            await self._database.create_collection(hidden, check_exists=False, **options)
+
+    async def _prepare_swap(self, name: str, step: ChangeStep) -> dict[str, Any]:
+        """Give the hidden collection what must stay of the visible one. Return the swap for `_finish_swaps`."""
+        visible, hidden = self._database[name], self._database[self._name_hidden(name, step.load)]
+        indexes = {index["name"]: index async for index in await hidden.list_indexes()}
+        key = [*indexes[KEY_INDEX]["key"]] if KEY_INDEX in indexes else ["_id"]
+        own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
+        if is_shared := await self._is_shared(name):
+            await self._create_key_index(name, tuple(key))
+            await self.plugin.alert(
+                f"the collection {name} also has documents from elsewhere, so its load has deleted none. To get an "
+                f"exact copy, drop it and run `{self.plugin.refresh_command}`"
+            )
+        else:
+            async for index in await visible.list_indexes():
+                if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in indexes.values()):
+                    await self._database.command("createIndexes", hidden.name, indexes=[index])
+            has_key = KEY_INDEX in indexes or KEY_INDEX not in await visible.index_information()
+            if self.on_delete != "delete" and not step.refreshes and has_key:
+                mark = {field: {"$literal": value} for field, value in build_mark(self.on_delete).items()}
+                mark |= {DELETED_AT: {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}} if DELETED_AT in mark else {}
+                merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
+                await visible.aggregate([{"$match": {at: {"$ne": None} for at in key}}, {"$set": mark}, *own_id, merge])
+        leftovers = await self._database.list_collection_names(
+            filter={"name": {"$regex": f"^{self._name_hidden(name, '')}"}}
+        )
+        return {"name": name, "hidden": hidden.name, "key": key, "shared": is_shared, "drop": leftovers}
+
+    async def _finish_swaps(self, swaps: Sequence[dict[str, Any]]) -> None:
+        """Repeating this changes nothing, because the hidden collections are gone."""
+        for swap in swaps:
+            name, hidden = swap["name"], self._database[swap["hidden"]]
+            await self._update_state(name, mirrored=True, shared=swap["shared"])
+            if swap["shared"]:
+                own_id = [] if swap["key"] == ["_id"] else [{"$unset": "_id"}]
+                await hidden.aggregate(
+                    [*own_id, {"$merge": {"into": name, "on": swap["key"], "whenMatched": "replace"}}]
+                )
+            else:
+                with _ignore_failure(NAMESPACE_NOT_FOUND):
+                    await hidden.rename(name, dropTarget=True)
+            for leftover in swap["drop"]:
+                await self._database.drop_collection(leftover)
+            self._indexed = {entry for entry in self._indexed if entry[0] != name}
+        if swaps:
+            await self._store_writes([])
+
+
+def build_mark(on_delete: OnDelete, changed_at: Any = None) -> dict[str, Any]:
+    """Return the fields that a document gets when the source deletes it; none if it is deleted too."""
+    if on_delete == "delete":
+        return {}
+    mark = {CHANGE: "delete", CHANGED_AT: changed_at} if changed_at else {CHANGE: "delete"}
+    return {**mark, DELETED_AT: dt.datetime.now(dt.UTC)} if on_delete == "soft_delete" else mark
+
+
+@contextlib.contextmanager
+def _ignore_failure(code: int) -> Iterator[None]:
+    from pymongo.errors import OperationFailure
+
+    try:
+        yield
+    except OperationFailure as error:
+        if error.code != code:
+            raise
