@@ -17,6 +17,7 @@ from node.execution.change_rules import format_owner
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.spec.companions import is_companion_name
 from sharding.ownership import NO_TOKEN
 
 RELEASE_TIMEOUT = 12.0
@@ -51,7 +52,7 @@ class SourceReleases:
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
         table, slot = before.spec["source"], (before.changes and before.changes.slot) or ""
-        if action not in ("cancel", "delete") and not slot:
+        if (action not in ("cancel", "delete") and not slot) or is_companion_name(before.name):
             return []
         source = self._host.registry.find_source(table["plugin"]) or Source
         owner = format_owner(before.id, round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000))

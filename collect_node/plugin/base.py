@@ -226,7 +226,10 @@ class Source(Plugin[OptionsT]):
         raise NotImplementedError
 
     async def split_rows(self, stream: str, count: int) -> list[int]:
-        """Return ascending integers of the key's first field that cut a stream into about `count` parts."""
+        """Return ascending integers of the key's first field that cut a stream into about `count` parts.
+
+        Override it only if `read_rows` reads no more than its selection.
+        """
         return []
 
     async def list_streams(self) -> list[str]:

@@ -11,6 +11,7 @@ from node.backup.stores import BackupStore
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import TaskGroupHistory
+from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import digest_to_slot, hash_task_name, make_slot
@@ -127,7 +128,7 @@ class BackupReplay:
             except ValueError as error:
                 self.problems.append(f"task {TaskId(slot, batch, 0)}: {error}")
                 continue
-            if history.count_tasks():
+            if history.count_tasks() and not is_companion_name(history.group.name):  # its task creates it again
                 yield history
 
     def get_generations(self, first: TaskId) -> dict[int, int]:

@@ -78,6 +78,7 @@ class RowChecker:
     def __init__(self, subject: Subject, rows: StreamRows, part: RowSelection) -> None:
         self._subject, self._rows, self._part = subject, rows, part
         self.newer, self.rejected = 0, (0, "")
+        self._source_rows = 0
         self._last_sample: list[Batch] | None = None
         self._volatile: dict[bytes, set[str]] = {}
         """Row -> the columns that have changed between two samples of the source."""
@@ -85,6 +86,7 @@ class RowChecker:
     async def compare_shard(self) -> ComparisonResult:
         """Read both sides once."""
         result, self.newer = await self._compare_rows(self._part)
+        self._source_rows = result.source_rows
         return result
 
     async def _compare_sides(self, selection: RowSelection, source: AsyncIterator[Batch]) -> ComparisonResult:
@@ -192,6 +194,8 @@ class RowChecker:
         selection = self._narrow_selection([at.differences[0] for at in pending.values()])
         result, _ = await self._compare_rows(selection)
         current, is_busy = _group_by_row(result.differences), False
+        if selection is self._part:
+            is_busy, self._source_rows = result.source_rows != self._source_rows, result.source_rows
         is_complete = len(result.differences) >= sum(result.counts.values())
         for row, candidate in [*pending.items()]:
             if (differences := current.get(row)) is None and is_complete:
@@ -214,12 +218,13 @@ class RowChecker:
     async def repair_differences(self, confirmed: Sequence[RowDifference]) -> list[RowDifference]:
         """Rewrite the rows, and return the differences that remain. The task's own writes take precedence."""
         rows, remaining = self._rows, list[RowDifference]()
-        keys = _select_keys(confirmed).keys or ()
+        spared = [at for at in confirmed if at.kind == "extra" and self.rejected[0]]  # it may be a rejected row
+        keys = _select_keys(at for at in confirmed if at.kind != "extra" or not spared).keys or ()
         for start in range(0, len(keys), REPAIRED_KEYS):
             part = keys[start : start + REPAIRED_KEYS]
             await repair_rows(rows.sink, rows.context, part, rows.read_source, ignored=rows.ignored)
             remaining += (await self._compare_rows(RowSelection(keys=part)))[0].differences
-        return (await self.confirm_differences(remaining))[0]
+        return [*spared, *(await self.confirm_differences(remaining))[0]]
 
 
 def count_kinds(differences: Iterable[RowDifference]) -> Counter[str]:

@@ -91,7 +91,8 @@ class StreamRows:
             own = plugins.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if {*own} in ({*traced}, set()) else own
-        self.seeks = bool(traced) and self.key == traced and self._reads_rows
+        is_indexed = type(self.source).split_rows is not Source.split_rows
+        self.seeks = bool(traced) and self.key == traced and self._reads_rows and is_indexed
         field = described.schema.index_fields().get(described.schema.key[0]) if self.seeks else None
         if field is not None and field.type.kind in INTEGER_RANGES:  # unless a transform casts it to text
             verbatim = {name for plugin, options in self._steps for name in plugin.list_verbatim_fields(options)}

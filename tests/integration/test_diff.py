@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from collect_node import ProblemError
+from collect_node import AsyncClient, ProblemError
 from collect_node.schema.diff import DiffResult
 from tests.integration.test_postgresql_changes import (
     BANK,
@@ -23,6 +23,7 @@ from tests.integration.test_postgresql_changes import (
 from tests.scenarios.mesh import wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
+ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"
 USERS = """CREATE TABLE users (id int PRIMARY KEY, email text, seen timestamptz NOT NULL);
 INSERT INTO users SELECT n, n || '@example.org', '2024-01-01Z'::timestamptz + n * interval '1.001 s'
 FROM generate_series(1, 12000) AS n"""
@@ -160,3 +161,46 @@ async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replicat
     stream = (await task.client.diff("users")).streams[0]
     assert (stream.changed, stream.truncated) == (12000, True)
     assert 1000 < len(stream.differences) < 12000
+
+
+async def test_an_idle_task_catches_up_and_a_paused_one_says_so(task: Replication) -> None:
+    await task.change_source(USERS)
+    await task.client.run(task.build_spec(schedule="0 0 1 1 *"))
+    await task.change_source("DELETE FROM users WHERE id = 1")
+    assert (await task.client.diff("follow")).state == "equal"
+    await task.client.control_task("follow", "pause")
+    await wait_until(lambda: asyncio.to_thread(lambda: not task.source.fetch_rows(ACTIVE_SLOTS)), "the pause", 60)
+    await task.change_source("DELETE FROM users WHERE id = 2")
+    (stream,) = (await task.client.diff("follow")).streams
+    assert (stream.extra, "the task is paused" in stream.notes[0]) == (1, True)
+
+
+async def test_a_comparison_survives_a_node_and_stays_in_its_tenant(postgresql_logical: str, tmp_path: Path) -> None:
+    async with start_replication(postgresql_logical, tmp_path, "abc") as task:
+        await task.change_source(USERS)
+        source, sink = ({"plugin": "sql", "url": base.url, "table": "users"} for base in (task.source, task.sink))
+        (copy,) = (await task.client.run({"name": "users", "source": source, "sink": sink})).tasks
+        await change_sink(task, "DELETE FROM users WHERE id % 1000 = 0")
+        await task.client.create_tenant("other", {})
+        for role, tenant, status in (("operator", "other", 404), ("viewer", None, 403)):
+            token = await task.client.create_access_token(role, role=role, tenant=tenant)
+            async with AsyncClient(task.client.url, token.token) as stranger:
+                with pytest.raises(ProblemError) as refusal:
+                    await stranger.start_diff(copy.id, repair=True)
+            assert refusal.value.problem.status == status
+        started = await task.client.start_diff("users", rate="2000/s")
+
+        async def find_executor() -> str | None:
+            shards = await task.client.list_shards(started.companion)
+            return next((shard.node for shard in shards if shard.state == "running"), None)
+
+        async def find_result() -> DiffResult | None:
+            with contextlib.suppress(ProblemError):
+                if (result := await task.client.get_diff(copy.id, run=started.run)).state != "running":
+                    return result
+            return None
+
+        await task.mesh.get_node(await wait_until(find_executor, "a shard")).kill()
+        result = await wait_until(find_result, "the result", 120, 0.5)
+        assert list_rows(result) == {("", "missing", n) for n in range(1000, 12001, 1000)}, result
+        assert result.streams[0].rows == 12000

@@ -136,6 +136,8 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
         for label, _, stream in streams:
             if stream.truncated or stream.error or stream.rejected or (stream.remaining and not stream.differences):
                 print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
+    if output == "table" and any(result.quick for result in results):
+        print("note: values were compared only where the numbers of rows differ")
     for result in results:
         if result.error or result.state == "running":
             print_warning(f"{result.name or result.task} was not compared: {result.error or 'it is still running'}")

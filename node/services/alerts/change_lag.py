@@ -21,6 +21,7 @@ from node.service import ServiceHost
 from node.services.alerts.settings import SLOT_LAG
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from node.source_slots import SourceReleases
+from node.spec.companions import is_companion
 from node.spec.units import format_duration
 from sharding.ids import TaskId
 
@@ -37,7 +38,7 @@ class ChangeWatcher:
 
     def watch_task(self, task: LiveTask) -> None:
         """Begin to watch a task that has run, if it captures changes."""
-        if task.facts.runs and self._find_source(task).captures_changes:
+        if task.facts.runs and self._find_source(task).captures_changes and not is_companion(task.effective.spec):
             self._watched.add(task.id)
 
     def _find_source(self, task: LiveTask) -> type[Source]:

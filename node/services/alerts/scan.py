@@ -26,6 +26,7 @@ from node.services.alerts.symptoms import (
     find_symptoms,
     group_symptoms,
 )
+from node.spec.companions import is_companion_name
 from sharding.ids import TaskId
 from state import merge
 from state.ledger import Ledger
@@ -155,7 +156,7 @@ class SymptomScanner:
 
 def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:
     now, task = read_wall_ms(), str(live_task.id)
-    if (lag := live_task.measure_lag(now)) is not None:
+    if (lag := live_task.measure_lag(now)) is not None and not is_companion_name(live_task.group.name):
         push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
         late = live_task.measure_lateness(now) or 0
         push(heap, TaskLag(late_s=late, lag_s=lag, id=task, name=live_task.group.name or task))

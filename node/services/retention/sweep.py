@@ -267,7 +267,7 @@ class Sweeper:
         table = reader.effective.spec.source
         source = self._host.registry.find_source(table["plugin"]) or Source
         is_kept = source.format_release(table, "", "") and not table.get("temporary_slot")
-        return bool(is_kept) and not is_cancelled(reader.live_task)
+        return bool(is_kept) and not (is_cancelled(reader.live_task) or is_companion(reader.effective.spec))
 
     async def _write_facts(self, slot: int, *facts: user_facts.FactWrite) -> None:
         if not await self._host.driver.write_facts(slot, facts):

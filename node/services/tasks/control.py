@@ -343,7 +343,7 @@ class TaskChanger:
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
-        if call.action in ("replace", "delete") and not is_companion(reader.effective.spec):
+        if call.action in ("replace", "resume", "delete") and not is_companion(reader.effective.spec):
             await update_companions(store, call.id, call.key)
         if call.action == "delete":
             return before

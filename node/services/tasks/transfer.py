@@ -18,8 +18,9 @@ from node.core.history import TaskGroupHistory
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
+from node.services.tasks.companions import update_companions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
-from node.services.tasks.store import require_disks
+from node.services.tasks.store import TaskStore, require_disks
 from node.services.tasks.submit import TaskSubmits
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
@@ -140,6 +141,8 @@ class HistoryTransfer:
         if not call.plan:
             self._host.driver.compactor.restore_batch(slot, batch)
             require_disks(await self._host.driver.write_facts(slot, self._build_facts(history, known, call)), None)
+            if history.group.name and not call.pause:  # otherwise when it is resumed
+                await update_companions(TaskStore(self._host), str(history.id), uuid.uuid4().hex)
         return "imported"
 
     def _build_facts(

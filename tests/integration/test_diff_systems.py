@@ -1,0 +1,40 @@
+"""`collect diff` for the mirrors of MariaDB and MongoDB. The differences are planted with the systems' own drivers."""
+
+import contextlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+from pymongo import MongoClient
+
+from collect_node import AsyncClient
+from tests.integration.test_diff import list_rows
+from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.mesh import Mesh
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: str, tmp_path: Path) -> None:
+    shop, mesh = ScratchDatabase(mariadb), Mesh(tmp_path, ["a"])
+    shop.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a'), (2, 'b'), (3, NULL)")
+    with MongoClient[dict[str, object]](mongodb) as mongo:
+        mongo.compared.t.insert_many([{"_id": 1, "v": "a", "n": {"x": [1]}}, {"_id": 2, "v": "b"}, {"_id": 3}])
+    sources = {
+        "id": {"plugin": "mysql-changes", "url": shop.url},
+        "_id": {"plugin": "mongodb-changes", "url": f"{mongodb}/compared"},
+    }
+    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh, AsyncClient(mesh.nodes[0].url) as client:
+        for key, source in sources.items():
+            name = source["plugin"]
+            sink = {"plugin": "sql", "path": f"{name}.db", "table": "{stream}", "on_delete": "delete"}
+            await client.run(
+                {"name": name, "mode": "incremental", "source": {**source, "idle_timeout": 0.1}, "sink": sink}
+            )
+            with contextlib.closing(sqlite3.connect(next(tmp_path.rglob(f"{name}.db")))) as copy:
+                copy.executescript(f"DELETE FROM t WHERE {key} = 1; UPDATE t SET v = 'x' WHERE {key} = 3")
+            result = await client.diff(name, repair=True)
+            assert result.state == "repaired", result
+            assert list_rows(result) == {("t", "missing", 1), ("t", "changed", 3, "v")}
+            assert (await client.diff(name)).state == "equal"
