@@ -148,7 +148,9 @@ async def test_the_change_source_reads_a_snapshot_then_changes(
         context = CollectContext(request=make_request(mode="incremental", since=since), shard=ShardPlan(key="0"))
         batches = [batch async for batch in source.collect(context)]
         await source.shutdown()
-        return [record for batch in batches for record in batch.records], batches[-1].end
+        records = [record for batch in batches for record in batch.records]
+        assert all(record.pop("_table") == "rows" and record.pop("_sequence") for record in records)
+        return records, batches[-1].end
 
     records, end = await read_changes(None)
     assert records == [{"_id": number, "_change": "read"} for number in range(5)]

@@ -430,7 +430,7 @@ async def test_a_collection_that_was_dropped_and_is_back_is_loaded_again(mongodb
         records = [
             one for batch in await read_changes(f"{mongodb}/dropped", Since("", last.end)) for one in batch.records
         ]
-        assert (records[0], records[-1]) == ({"_change": "reload"}, {"_id": 1, "_change": "read"})
+        assert (records[0]["_change"], records[-1]["_change"], records[-1]["_id"]) == ("reload", "read", 1)
 
 
 @pytest.mark.parametrize("loading", [False, True])
