@@ -37,7 +37,10 @@ shared transactions, and each of them leaves one row of `receipts`.
 
 Changes. `change_source` loads the tables of a source that follows a log. `postgresql_slot` keeps the slot and the
 publication, `postgresql_catalog` notices changes that the log lacks, `postgresql_replication` receives the log, and
-`pgoutput` decodes it. For MySQL and MariaDB, `binlog_stream` receives the log, `binlog_events` parses it, and
+`pgoutput` decodes it. For MySQL, `mysql_server` checks the server, `mysql_position` names a place in its log,
+`mysql_transactions` finds the committed events, `mysql_statements` classifies DDL, `mysql_catalog` knows the columns of
+each time, and `mysql_rows` makes changes of rows.
+ For MySQL and MariaDB, `binlog_stream` receives the log, `binlog_events` parses it, and
 `binlog_rows` decodes its rows with `binlog_values`, `binlog_json`, `binlog_members` and `binlog_charsets`.
 In the sink, `mirror` commits all tables together, and `net_changes` writes each of them.
 

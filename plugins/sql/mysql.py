@@ -166,7 +166,7 @@ _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 16
 _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
     1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
-    1044: (Permanent, "permission", _PRIVILEGE_REMEDY),
+    1044: (Permanent, "permission", f"{_PRIVILEGE_REMEDY}; a source needs `GRANT SELECT ON database.* TO user`"),
     1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1046: (Permanent, "options", "name the database in the URL, as in mysql://user@host/database"),
     1049: (Permanent, "source-missing", "check the database in the URL"),

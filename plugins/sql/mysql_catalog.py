@@ -55,6 +55,10 @@ class TableDefinition(NamedTuple):
     def version(self) -> list[Any]:
         return self._build_version(len(self.columns))
 
+    @property
+    def generated(self) -> set[str]:
+        return {column.name for column in self.columns if column.is_generated}
+
     def _build_version(self, count: int) -> list[Any]:
         key = self.described and self.described.primary_key
         visible = self.described.columns if self.described else {}
@@ -168,10 +172,13 @@ class LogCatalog:
         """Follow these tables from now on, and return the loads that are due. See `LogSource.list_tables`."""
         before, is_first = self.followed, self._refreshed_at is None
         self.followed = {self.fold_name((self._database, name)): name for name in names}
+        for key, name in before.items():  # the log may still have changes of a table that is gone
+            if key in self.definitions and name in self._states and self._states[name].live:
+                self.followed.setdefault(key, name)
         if is_due := self._refreshed_at is None or time.monotonic() - self._refreshed_at >= REFRESH_SECONDS:
             self._refreshed_at = time.monotonic()
-        for key, name in self.followed.items():
-            if key not in before:
+        for name in names:
+            if (key := self.fold_name((self._database, name))) not in before:
                 self.definitions.pop(key, None)
             if is_due or key not in self.definitions or self.definitions[key].problem:
                 await self.refresh_table(db, key)
@@ -186,8 +193,8 @@ class LogCatalog:
         reloads, notes.reloads = {**self._take_cascades(), **notes.reloads}, {}
         return {
             name: _build_info(definitions[key], Reload(name, *reloads[name]) if name in reloads else None)
-            for key, name in self.followed.items()
-            if key in definitions
+            for name in names
+            if (key := self.fold_name((self._database, name))) in definitions
         }
 
     async def refresh_table(self, db: Mysql, key: TableName) -> None:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent, PluginContext, Record, Retryable, Schema
 from collect_node.plugin.changes import (
+    CHANGE,
     PREVIOUS_KEY,
     UNCHANGED,
     ChangeContext,
@@ -71,7 +72,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         """What remains of the events that were received."""
         self._decoders: dict[TableMap, tuple[TableDefinition, ChangeDecoder]] = {}
         self._file_sizes: dict[int, int] = {}
-        self._label = ""
+        self._label, self._mirrors = "", False
 
     async def shutdown(self) -> None:
         stream, self._stream = self._stream, None
@@ -83,13 +84,31 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def check_connection(self) -> None:
         async with self.borrow_connection() as db:
-            self._require_nothing(db, await (await MysqlServer.read(db)).list_missing_settings(db, self._database))
+            self._require_nothing(db, await self._list_problems(db, await MysqlServer.read(db)))
+
+    async def _list_problems(self, db: Mysql, server: MysqlServer) -> list[str]:
+        """Only an attempt shows whether the user may read the log."""
+        problems = await server.list_missing_settings(db, self._database)
+        if server.variables["log_bin"] == "ON" and not any("GRANT" in problem for problem in problems):
+            file, at, *_ = await server.read_log_status(db)
+            log = cast("Mysql", await connect_database(self.context, pooled=False))
+            stream = await BinlogStream.open(log, file=file, offset=at, timeout=self.options.timeout)
+            try:
+                while not (await stream.read_events(1))[0]:
+                    pass
+            except Permanent as error:
+                if error.code not in ("permission", "credentials"):
+                    raise
+                problems.append(await mysql_server.explain_grant(db, "REPLICATION SLAVE", "*.*"))
+            finally:
+                await stream.close()
+        return problems
 
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         """Raise Permanent with each setting and privilege that is missing."""
         async with self.borrow_connection() as db:
             server, keys, warnings = await MysqlServer.read(db), {}, []
-            problems = await server.list_missing_settings(db, self._database)
+            problems = await self._list_problems(db, server)
             for name in await self.list_table_names(db):
                 if (table := await read_definition(db, (self._database, name))) is not None:
                     keys[name] = [*table.described.primary_key] if table.described else []
@@ -124,7 +143,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
         async with self.borrow_connection() as db:
             server = await MysqlServer.read(db)
-            self._server, self._label = server, db.label
+            self._server, self._label, self._mirrors = server, db.label, context.changes.mirrors
             self._require_nothing(db, await server.list_missing_settings(db, self._database))
             if position is None:
                 await self.require_named_tables(db)
@@ -243,9 +262,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         self, event: Rows, key: TableName, definition: TableDefinition
     ) -> tuple[ChangeDecoder, Sequence[RowPair]]:
         if event.table not in self._decoders or self._decoders[event.table][0] is not definition:
-            assert definition.layout is not None
-            described, names = await self._describe_values(key, definition), [at.name for at in definition.columns]
-            decoder = ChangeDecoder(event.table, definition.layout, names, described, self.build_schema(described))
+            described = await self._describe_values(key, definition)
+            decoder = ChangeDecoder(event.table, definition, described, self.build_schema(described))
             self._decoders[event.table] = definition, decoder
         decoder = self._decoders[event.table][1]
         rows = decoder.rows.decode_rows(event)
@@ -255,8 +273,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             and (wide := decoder.find_outliers(rows))
         ):
             self._set_wide_columns(name, [*self._catalog.notes.wide.get(name, ()), *wide])
-            if self._position.tables.get(name, TableState()).load:
-                self._catalog.request_load(name, f"its column {wide[0]} needs a wider type")
+            if self._mirrors or self._position.tables.get(name, TableState()).load:
+                raise TableMismatch(f"its column {wide[0]} needs a wider type")
             return await self._decode_rows(event, key, definition)
         return decoder, rows
 
@@ -283,10 +301,17 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             rows = await self.fetch_rows(table, records)
         except (Permanent, KeyError):  # it was dropped or changed since
             return self._request_loads({(self._database, table)}, "values that the log omits could not be read")
+        definition = self._catalog.definitions.get(self._catalog.fold_name((self._database, table)))
+        generated = definition.generated if definition else set()
         for record, row in zip(records, rows, strict=True):
             if row is not None:
                 record.pop(PREVIOUS_KEY, None)
-                record.update({name: row.get(name) for name in record.pop(UNCHANGED, ())})
+                omitted = record.pop(UNCHANGED, ())
+                record.update(
+                    {name: row.get(name) for name in omitted if record[CHANGE] == "insert" or name in generated}
+                )
+                if rest := [name for name in omitted if name not in record]:
+                    record[UNCHANGED] = rest
         return ()
 
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
@@ -360,6 +385,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return page
 
     async def read_schema(self, table: str) -> Schema:
+        await super().read_schema(table)  # it checks the names of the columns
         key = self._catalog.fold_name((self._database, table))
         return self.build_schema(await self._describe_values(key, self._catalog.definitions[key]))
 

@@ -7,8 +7,9 @@ from collect_node.plugin import Record, Schema
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
 from plugins.changes.log import Change
 from plugins.sql.binlog_events import TableMap
-from plugins.sql.binlog_rows import ImageDecoder, TableLayout, TableMismatch
+from plugins.sql.binlog_rows import ImageDecoder, TableMismatch
 from plugins.sql.database import Column
+from plugins.sql.mysql_catalog import TableDefinition
 from plugins.sql.relation import Relation
 
 RowPair = tuple[Record | None, Record | None]
@@ -18,26 +19,22 @@ RowPair = tuple[Record | None, Record | None]
 class ChangeDecoder:
     """Decodes the changes that have one `TableMap`. Raises TableMismatch where the log does not fit the table.
 
-    `layout`, `described` and `schema` are those that the table has now. `names`: its columns in the catalogue. The map
-    may lack the last ones, if they were added later.
+    `definition`, `described` and `schema` are those that the table has now. The map may lack the last columns, if they
+    were added later.
     """
 
-    def __init__(
-        self, logged: TableMap, layout: TableLayout, names: Sequence[str], described: Relation, schema: Schema
-    ) -> None:
+    def __init__(self, logged: TableMap, definition: TableDefinition, described: Relation, schema: Schema) -> None:
+        layout, names = definition.layout, [column.name for column in definition.columns]
+        assert layout is not None
         added = {*names[len(names) - max(0, len(layout.columns) - len(logged.types)) :]}
         layout = layout._replace(columns=[column for column in layout.columns if column.name not in added])
         columns = [column for column in described.columns.values() if column.name not in added]
         self.rows = ImageDecoder(logged, layout, columns)
         self._names, self._table = [column.name for column in columns], described.name
         self._schema = Schema(tuple(field for field in schema.fields if field.name not in added), schema.key)
+        self._generated = definition.generated if layout.is_mariadb else set()
+        """MariaDB may omit these columns although they have changed."""
         self._narrow = [column for column in columns if column.fallback and column.value_type.kind in _OUTLIERS]
-        self._garbled = [
-            column.name
-            for column in columns
-            if column.key_type in ("enum", "set") and "?" in str(column.native) and not logged.names
-        ]
-        """The catalogue has a question mark for each emoji in the members of these columns."""
 
     def find_outliers(self, rows: Sequence[RowPair]) -> list[str]:
         """Name the columns that have a value for which they need their `Column.fallback`."""
@@ -53,7 +50,7 @@ class ChangeDecoder:
             if before is not None and len(before) < width and not (key and all(name in before for name in key)):
                 raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
             kind, row = "insert", after
-            if after is not None and (len(after) < width or self._garbled):
+            if after is not None and len(after) < width:
                 row = self._complete_row(before, after, unknown)
             if before is not None:
                 if row is not None and key and all(row[name] == before[name] for name in key):
@@ -71,14 +68,12 @@ class ChangeDecoder:
 
     def _complete_row(self, before: Record | None, after: Record, unknown: list[Record]) -> Record:
         known = {**(before or {}), **after}
-        garbled = [name for name in self._garbled if "?" in (known.get(name) or "")]
-        row = {name: known[name] for name in self._names if name in known and name not in garbled}
+        row = {name: known[name] for name in self._names if name in known}
         if omitted := [name for name in self._names if name not in row]:
             if not self._schema.key or any(name in omitted for name in self._schema.key):
-                setting = "binlog_row_metadata" if garbled else "binlog_row_image"
-                raise TableMismatch(f"the log lacks the value of its column {omitted[0]}; set {setting} = FULL")
+                raise TableMismatch(f"the log lacks the value of its column {omitted[0]}; set binlog_row_image = FULL")
             row[UNCHANGED] = omitted
-            unknown += [row] if before is None or garbled else []
+            unknown += [row] if before is None or not self._generated.isdisjoint(omitted) else []
         return row
 
 

@@ -1,6 +1,7 @@
 """What a MySQL or MariaDB server says about its binary log: its settings, its end, and what is visible of it."""
 
 import asyncio
+import time
 from collections.abc import Collection, Mapping
 from typing import NamedTuple, Self
 
@@ -13,6 +14,9 @@ from plugins.sql.mysql_statements import mentions_name
 
 WAIT_SECONDS = 0.003
 """The time between two looks at transactions that are logged, but not visible yet."""
+XA_WAIT_SECONDS = 0.5
+"""MariaDB counts an XA COMMIT as visible a moment too early. A transaction that stays prepared for this long is not
+being committed."""
 COMMIT_GROUPS = 6
 """When this many groups of transactions have committed, so has one that was logged before. The server's pipeline holds
 three."""
@@ -129,6 +133,10 @@ class MysqlServer(NamedTuple):
             end = await self.find_log_end(db)
             while await read_snapshot_offset(db) < end:
                 await asyncio.sleep(WAIT_SECONDS)
+            prepared, deadline = {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}, time.monotonic() + XA_WAIT_SECONDS
+            while prepared and time.monotonic() < deadline:
+                await asyncio.sleep(WAIT_SECONDS)
+                prepared &= {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}
             return
         owners, count, groups = await _read_gtid_owners(db), await _count_anonymous_commits(db), 0
         while owners or (count and groups < COMMIT_GROUPS):

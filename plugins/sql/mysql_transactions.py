@@ -1,9 +1,8 @@
 """Finds the committed transactions in the binary log of MySQL or MariaDB, and the position after each.
 
-Most events can be passed on at once, because the server logs a transaction when it commits. There are two exceptions.
-An XA transaction is logged when it is prepared. And the changes after a savepoint stay in the log although they are
-rolled back, if the transaction has also changed a table of an engine such as MyISAM. Both are held until they are
-certain, up to `MAX_HELD_BYTES`.
+The log also has changes that do not count. An XA transaction is logged when it is prepared. And changes stay in the log
+although they are rolled back, if their transaction has also changed a table of an engine such as MyISAM. So each
+transaction is held until it ends, up to `MAX_HELD_BYTES`.
 """
 
 import dataclasses
@@ -19,7 +18,7 @@ from plugins.sql.mysql_position import BinlogPosition, GtidSet
 from plugins.sql.mysql_statements import Statement, TableName, parse_statement
 
 MAX_HELD_BYTES = 16 << 20
-"""Beyond this, the changes after a savepoint are passed on, and those of an XA transaction are replaced by a load."""
+"""A larger transaction is passed on, and its tables are loaded if it is rolled back. With XA they always are."""
 _EVENT_BYTES = 200
 """What a held event costs besides its rows."""
 
@@ -49,6 +48,7 @@ class _Transaction:
     gtid: str = ""
     has_begun: bool = False
     is_xa: bool = False
+    is_passed: bool = False
     tables: set[TableName] = dataclasses.field(default_factory=set)
     held: list[Step] = dataclasses.field(default_factory=list)
     size: int = 0
@@ -131,7 +131,7 @@ class TransactionReader:
             yield from self._pass_step(transaction, event, len(event.data))
 
     def _pass_step(self, transaction: _Transaction, step: Step, size: int) -> Iterator[Step]:
-        if not (transaction.is_xa or transaction.savepoints):
+        if transaction.is_passed:
             yield step
             return
         transaction.held.append(step)
@@ -143,6 +143,7 @@ class TransactionReader:
                 transaction.held += [step for step in held if type(step) is Executed][:1]
                 transaction.held.append(Gap(transaction.tables, "an XA transaction was too large to be held"))
             else:
+                transaction.is_passed = True
                 yield from held
 
     def _read_query(self, event: Query) -> Iterator[Step]:
@@ -152,11 +153,12 @@ class TransactionReader:
                 transaction.has_begun, transaction.is_xa = True, transaction.is_xa or statement.kind == "xa start"
             case "savepoint":
                 transaction.savepoints[statement.name] = len(transaction.held)
-            case "rollback to" if statement.name in transaction.savepoints:
-                count = transaction.savepoints[statement.name]
-                transaction.held[count:] = [step for step in transaction.held[count:] if type(step) is not Rows]
             case "rollback to" | "rollback":
-                yield Gap({*transaction.tables}, "a transaction was rolled back after it was logged")
+                count = 0 if statement.kind == "rollback" else transaction.savepoints.get(statement.name)
+                if count is None or transaction.is_passed or transaction.size >= MAX_HELD_BYTES:
+                    transaction.held.append(Gap({*transaction.tables}, "a large transaction was rolled back"))
+                else:
+                    transaction.held[count:] = [step for step in transaction.held[count:] if type(step) is not Rows]
             case "xa rollback":
                 self._prepared.pop(statement.name, None)
             case "xa commit" if statement.name in self._prepared:
@@ -178,7 +180,7 @@ class TransactionReader:
 
     def _abandon_transaction(self) -> Iterator[Step]:
         transaction, self._open = self._open, None
-        if transaction is not None and transaction.tables and not transaction.is_xa:
+        if transaction is not None and transaction.is_passed:
             yield Gap(transaction.tables, "the server has crashed while it logged a transaction")
 
     def _commit_transaction(self, event: BinlogEvent) -> Iterator[Step]:
