@@ -233,6 +233,8 @@ class LogCatalog:
 
     def skips_event(self, table: str, at: LogOffset) -> bool:
         """Check whether a load takes the place of a table's changes in the transaction that begins here."""
+        if not self.notes.reloads.get(table, ("", True))[1]:  # its visible copy must get nothing after the gap
+            return True
         if self.is_waiting(table) and _is_keyless(self.definitions.get(self.fold_name((self._database, table)))):
             return True
         if (places := self.notes.skips.get(table)) is None or at >= places[1]:
