@@ -27,8 +27,9 @@ async def read_changes(base: ScratchDatabase, since: Any = None, resume: Any = N
 
 
 def strip_change_times(batches: list[Batch]) -> list[Record]:
-    """The records without the time of the change, which must be there."""
+    """The records without their table, their number and the time of the change, which must be there."""
     records = [record for batch in batches for record in batch.records]
+    records = [{name: at[name] for name in at if name not in ("_table", "_sequence")} for at in records]
     assert all((record.pop("_changed_at", None) is None) == (record["_change"] in UNTIMED) for record in records)
     return records
 
@@ -75,7 +76,7 @@ async def test_a_shard_resumes_within_a_transaction(mysql: ScratchDatabase, monk
     within = next(index for index, batch in enumerate(batches) if "delivered" in batch.end)
     rest = await read_changes(mysql, begin, resume=batches[within].end)
     assert rest[0].start == batches[within].end
-    assert strip_change_times(rest) == [record for batch in batches[within:] for record in batch.records]
+    assert strip_change_times(rest) == strip_change_times(batches[within:])
 
 
 async def test_a_run_reads_past_the_changes_of_other_tables(mysql: ScratchDatabase) -> None:
