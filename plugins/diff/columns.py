@@ -38,8 +38,10 @@ ColumnPair = tuple[pa.Array, pa.Array]
 
 NUMBER_KINDS = (*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal")
 _EXACT = Context(prec=MAX_PREC)
-_MAX_INTEGER_DIGITS = 40
+_MAX_INTEGER_DIGITS = 400
+_UUID = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 _ENCODER = msgspec.json.Encoder(decimal_format="number", order="sorted")
+_DECODER = msgspec.json.Decoder(float_hook=lambda text: _normalize_number(Decimal(text)))
 _INTERVAL = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?\d+(?:\.\d+)?)S)?)?", re.ASCII
 )
@@ -110,6 +112,10 @@ class FieldComparer:
         if self.type == types.BOOLEAN and own.kind in types.INTEGER_RANGES:
             with contextlib.suppress(pa.ArrowException):
                 return pc.take(pa.array([False, True]), column)
+        if self.type.kind == "uuid" and own.kind == "text" and pc.all(pc.match_substring_regex(column, _UUID)).as_py():
+            digits = bytes.fromhex("".join(column.fill_null("0" * 32).to_pylist()).replace("-", ""))
+            filled = pa.Array.from_buffers(pa.binary(16), len(column), [None, pa.py_buffer(digits)])
+            return pc.if_else(column.is_valid(), filled, None)
         if own.kind == "duration" and self.type.kind == "time":  # Arrow would wrap around midnight
             return None
         return arrow.cast_column(column, self.type)
@@ -169,6 +175,10 @@ class FieldComparer:
         """Return the one text that stands for a value and all that equal it."""
         if self.type.kind == "interval":
             return _spell_interval(value)
+        is_json_text = type(value) is JsonText or (self.is_spelled and type(value) is str)
+        if self.type == types.JSON and is_json_text and value.startswith(("{", "[")):
+            with contextlib.suppress(ValueError, ArithmeticError, RecursionError):  # the same, but faster
+                return _ENCODER.encode(_DECODER.decode(value.encode())).decode()
         if self.is_spelled and self._is_json:
             value = _unwrap_text(value)
         with contextlib.suppress(ValueError, RecursionError):
@@ -265,7 +275,7 @@ def _normalize_json(value: Any, microseconds: int) -> Any:
 
 
 def _normalize_number(value: float | Decimal) -> int | Decimal | str:
-    if isinstance(value, int) and value.bit_length() <= 64:
+    if isinstance(value, int):
         return int(value)
     number = Decimal(repr(value) if isinstance(value, float) else value)
     if not number.is_finite():
