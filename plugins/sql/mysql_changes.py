@@ -85,6 +85,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def check_connection(self) -> None:
         async with self.borrow_connection() as db:
             self._require_nothing(db, await self._list_problems(db, await MysqlServer.read(db)))
+            if self.only_table:  # one of several may have been dropped, and the others continue
+                await self.require_named_tables(db)
 
     async def _list_problems(self, db: Mysql, server: MysqlServer) -> list[str]:
         """Only an attempt shows whether the user may read the log."""
