@@ -38,7 +38,7 @@ help:
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 MKDOCS := NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
-EXTRAS := --extra amqp --extra s3 --extra web --extra notify
+EXTRAS := --extra all --extra notify
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --no-annotate
 
 $(VENV)/ready: pyproject.toml requirements-dev.lock
@@ -55,7 +55,7 @@ $(SERVERS)/bin/weed:
 servers: $(SERVERS)/bin/weed
 
 .node-servers/ready: Makefile
-	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1
+	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0
 	@touch $@
 
 servers-npm: .node-servers/ready

@@ -43,7 +43,8 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
-        "pgpq", "asyncssh",
+        "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
+        "python_calamine", "sqlalchemy",
     ),
     "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (
