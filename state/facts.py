@@ -159,6 +159,7 @@ class Totals(Fact, frozen=True, array_like=True):
     fields: the fields that were new to the task.
     changed: the values that were not stored exactly, by reason.
     schema_changes: what was changed in the columns of the sinks.
+    warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
     """
 
     read: BoundedInt = 0
@@ -170,6 +171,7 @@ class Totals(Fact, frozen=True, array_like=True):
     fields: Fields = {}
     changed: Drops = {}
     schema_changes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     def add(self, other: "Totals") -> "Totals":
         return Totals(
@@ -182,6 +184,7 @@ class Totals(Fact, frozen=True, array_like=True):
             merge_fields(self.fields, other.fields),
             merge_drop_counts(self.changed, other.changed),
             merge_schema_changes(self.schema_changes, other.schema_changes),
+            merge_schema_changes(self.warnings, other.warnings),
         )
 
 
@@ -243,12 +246,17 @@ class RunFact(Fact, frozen=True, array_like=True):
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):
+    """See `ShardPlan`. The `affinity` of a pinned shard is the node that made the plan."""
+
     key: str
     start: Any = None
     end: Any = None
     affinity: str | None = None
     weight: float = 1.0
     covers: tuple[Any, Any] | None = None
+    snapshot: Any = None
+    pinned: bool = False
+    restarts: bool = False
 
 
 def make_shard_key(stream: str, shard: str) -> str:

@@ -368,6 +368,7 @@ class Sink(Plugin[OptionsT]):
             `flush`, it gets whole transactions, and must keep the values that a change omits.
         routes_changes: It takes a history of several tables, and keeps them apart if its options have `{stream}`. See
             `create_change_sink`.
+        stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
@@ -381,6 +382,7 @@ class Sink(Plugin[OptionsT]):
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
     routes_changes: ClassVar[bool] = False
+    stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
     verifiable: ClassVar[bool] = False

@@ -1,6 +1,6 @@
 """What the node provides to a plugin: folders, the network, rate limits, locks, a cache, metrics and alerts."""
 
-from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
@@ -194,6 +194,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
         refresh_command: The command that replaces the copy of this task or stream, for the remedy in an error.
+        warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
+        is_run_reading: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
+            read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source
+            that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
 
     """
 
@@ -223,3 +227,5 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
     refresh_command: str = "collect run TASK --full-refresh"
+    warn: Callable[[str], None] = _ignore_notice
+    is_run_reading: Callable[[], Awaitable[bool]] | None = None

@@ -187,6 +187,10 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
         affinity: Shards with the same value run best on one node, for example all shards that read one host.
         weight: The amount of work, relative to the other shards.
         covers: The part `[from, to)` of the requested range that the shard collects.
+        snapshot: A JSON value that tells the source which snapshot the shard reads. See `PluginContext.is_run_reading`.
+        pinned: The shard runs in the process that made the plan, while that process keeps asking `is_run_reading`.
+        restarts: The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
+            starts it again. Until all shards have ended, none of the run's streams is published.
 
     """
 
@@ -196,6 +200,9 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     affinity: str | None = None
     weight: float = 1.0
     covers: tuple[Any, Any] | None = None
+    snapshot: Any = None
+    pinned: bool = False
+    restarts: bool = False
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -207,6 +214,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         ranges: The parts of `range` that are still missing. Plan shards only for these.
         since: Set in mode "incremental".
         hints: "shards": the desired number of shards. "record_bytes": the mean record size in past runs.
+            "full_streams": how many of several streams the run copies in full.
         source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
             empty, an empty `ranges` means that no part is missing.
         replaced_positions: Set for the plan of a full run without `source_state`: shard key -> final position in the
@@ -244,6 +252,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
         accepts_columns: All transforms and sinks are `typed`, so records may be `Columns`, and values in Python form
             need no conversion. Otherwise JSON forms are cheapest. False for a `legacy` task.
         changes: For a source that `captures_changes`.
+        interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
 
     """
 
@@ -256,6 +265,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     accepts_structs: bool = False
     accepts_columns: bool = False
     changes: ChangeContext = ChangeContext()
+    interrupted: bool = False
 
 
 class Checkpoint(msgspec.Struct, frozen=True):

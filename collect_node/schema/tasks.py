@@ -66,6 +66,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
+    - `warnings`: what to know about its result, for example that it was not read from one snapshot.
     """
 
     id: str
@@ -84,6 +85,7 @@ class Run(msgspec.Struct, kw_only=True):
     anomalies: list[Anomaly] = []
     schema_changes: list[str] = []
     error_code: str | None = None
+    warnings: list[str] = []
 
 
 def is_same_run(first: str, second: str) -> bool:

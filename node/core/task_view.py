@@ -29,6 +29,7 @@ from node.core.change_view import describe_changes
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
 from node.core.scheduling.dependencies import list_awaited_tasks
+from node.core.scheduling.restarts import find_successor
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
 from node.core.scheduling.shards import OPEN_STATES
@@ -240,6 +241,7 @@ class TaskReader:
             eta_s=estimate_time_left(progress, totals.read, rate) if state == "running" else None,
             new_fields=totals.fields,
             schema_changes=list(totals.schema_changes),
+            warnings=list(totals.warnings),
             error=error or None,
             error_code=(fact and fact.error_code) or None,
         )
@@ -249,11 +251,25 @@ class TaskReader:
         request = next((request for request in self.desired.requests if is_same_run(request.run, name)), None)
         if request is not None and not self.has_run(name):
             name = request.run
+        while successor := find_successor(self.facts, name):
+            name = successor
+            request = next((request for request in self.live_task.list_run_requests() if request.run == name), None)
         if self.has_run(name):
             return self.attach_anomalies(self._describe_run(name))
         if request is None or is_run_pruned(self.facts.summaries, name):
             return None
         return Run(id=name, state="cancelled" if self.live_task.is_cancelled(request) else "pending")
+
+    def is_run_reading(self, name: str) -> bool:
+        """Check whether shards of the run may still read a snapshot. Only the steward knows which have ended."""
+        request, live = self.live_task.find_next_request(), self.live_run
+        if self.desired.paused or self.live_task.has_run_ended(name):
+            return False
+        if request is not None and request.run == name and self.live_task.is_cancelled(request):
+            return False
+        if live is None or live.name != name or live.phase in ("plan", "wait"):
+            return True
+        return any(shard.plan.snapshot for shard in live.shards.list_shards_in_states(*OPEN_STATES))
 
     def _open_shards(self, name: str) -> ShardReader:
         live = self.live_run if self.live_run is not None and self.live_run.name == name else None

@@ -154,8 +154,7 @@ class BundleRun:
             if batch is not _EMPTY_BATCH:
                 is_ready = sink.typed or not batch.schema.fields  # each call here counts, for empty tasks
                 await sink.write(batch if is_ready else to_json_batch(batch, self.plugins.count_changed_values))
-                if self.plugins.notices.changed or self.plugins.notices.schema_changes:
-                    self.plugins.take_notices()
+                if self.plugins.take_notices() is not None:
                     return False
                 self.control.shielded = True
                 await sink.commit(None, Checkpoint(batch.end))

@@ -23,6 +23,8 @@ import math
 import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
+from msgspec.structs import replace
+
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -186,6 +188,8 @@ class Pipeline:
         self._step = self._source_step
         self._source = source = await self._plugins.create_source()
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
+        if any(position is not None for position in self._sinks.positions):
+            context = replace(context, interrupted=True)
         self._may_flush, stream = context.changes.whole_transactions, source.collect(context)
         try:
             while (batch := await self._fetch_batch(stream)) is not None:

@@ -73,6 +73,7 @@ class RunPlanner:
         self.published: dict[str, Any] = {}
         """More fields for the report, if the run was small enough to be published at once."""
         self._warnings: list[str] = []
+        self._hints = plugins.job.hints
         self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
         """(index of a sink, place) -> the stream that it writes there, and the places that its records refer to."""
 
@@ -95,6 +96,7 @@ class RunPlanner:
         if chosen is None:
             raise PlanInterrupted
         await self._report_mixed_folders()
+        self._hints = {**self._hints, "full_streams": sum(at.mode == "full" and not at.status for at in chosen)}
         shards, planned = list[ShardPlan](), list[StreamPlan]()
         for stream in chosen:
             plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
@@ -200,9 +202,12 @@ class RunPlanner:
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         self.step, job = self._source_step, plugins.job
         source.source_state, source.schema = {}, Schema()
-        shards = await self._control.wait_interruptibly(lambda: source.plan(plugins.build_request()))
+        request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
+        shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
+        if any(shard.restarts for shard in shards) and not plugins.can_discard_run:
+            shards = [replace(shard, restarts=False) for shard in shards]
         check_shard_keys(shards)
         check_plan_size(shards)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None

@@ -127,6 +127,13 @@ class RaiseAlert(Call[None], name="alert-raise"):
     critical: bool
 
 
+class CheckRunReading(Call[bool], name="run.reading"):
+    """See `PluginContext.is_run_reading`. `task` and `run` are ids."""
+
+    task: str
+    run: str
+
+
 class ReadPluginSetting(Call[bytes], name="settings-plugin"):
     """Read the setting `plugins.NAME`. Answer: its value as JSON."""
 

@@ -32,11 +32,11 @@ from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import DeadLetter, Job, JobCounts
+from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
 from node.execution.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
-from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
+from node.execution.plugin_calls import CheckRunReading, PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
 from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.records import protect_verbatim_fields
 from node.execution.roots import FolderRoots
@@ -59,6 +59,7 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
 _UNLIMITED = Unlimited()
+_PLANNED = ("plan", "shard")
 _NO_CHANGES = ChangeContext()
 _SINGLE_SHARD = ShardPlan(key="0")
 _RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin"}
@@ -81,6 +82,13 @@ def decode_job_spec(spec: bytes) -> TaskSpec:
         return _decode(spec)
     except msgspec.MsgspecError as error:
         raise Permanent(f"the stored task is damaged: {error}; submit it again", code="spec") from None
+
+
+async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
+    try:
+        return await ask(CheckRunReading(job.task, job.run))
+    except Refused as refused:
+        raise Retryable(str(refused)) from None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -265,6 +273,14 @@ class JobPlugins:
         return bool(self.job.letters) or self._host.registry.get_source(self.source).replayable
 
     @property
+    def can_discard_run(self) -> bool:
+        """Whether a new run can take the place of an unpublished one without storing a record twice."""
+        return all(
+            table.get("mode") == "upsert" or self.registry.get_sink(str(table["plugin"])).stages_runs
+            for table in self.spec.sink
+        )
+
+    @property
     def deterministic(self) -> bool:
         """Whether the source yields the same batches when it is read again."""
         return self._host.registry.get_source(self.source).deterministic
@@ -342,9 +358,12 @@ class JobPlugins:
         text = f"{self.stream_name}: {text}" if self.stream_name else text
         self.notices.schema_changes = merge_schema_changes(self.notices.schema_changes, (self._mask_notice(text),))
 
+    def warn(self, text: str) -> None:
+        self.notices.warnings = merge_schema_changes(self.notices.warnings, (self._mask_notice(text),))
+
     def take_notices(self) -> JobCounts | None:
         """Return the notices since the last call, if there are any."""
-        if not (self.notices.changed or self.notices.schema_changes):
+        if not (self.notices.changed or self.notices.schema_changes or self.notices.warnings):
             return None
         notices, self.notices = self.notices, JobCounts()
         return notices
@@ -530,6 +549,10 @@ class JobPlugins:
             count_changed_values=self.count_changed_values,
             report_schema_change=self.report_schema_change,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),
+            warn=self.warn,
+            is_run_reading=functools.partial(_check_run_reading, host.ask, self.key)
+            if host.ask is not None and self.key.kind in _PLANNED
+            else None,
         )
 
     @property

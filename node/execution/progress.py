@@ -147,6 +147,7 @@ class ShardProgress:
         if notices := self._plugins.take_notices():
             self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
             self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
+            self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:
@@ -187,8 +188,12 @@ class ShardProgress:
             "streams": self._streams,
             "high": self.max_cursor,
             "letters": self._flush_letters(),
-            "counts": msgspec.structs.replace(self.counts),
+            "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings()),
         }
+
+    def _list_warnings(self) -> tuple[str, ...]:
+        """Return all warnings so far. They do not wait for a commit, because none may follow."""
+        return merge_schema_changes(self._live.warnings, self._plugins.notices.warnings)
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""
@@ -212,7 +217,7 @@ class ShardProgress:
                 token=self._job.token,
                 attempt=self._job.attempt,
                 position=self.position,
-                counts=msgspec.structs.replace(self._live, written=self.counts.written),
+                counts=msgspec.structs.replace(self._live, written=self.counts.written, warnings=self._list_warnings()),
                 held=self._initial_records,
                 high=self.max_cursor,
                 letters=letters,

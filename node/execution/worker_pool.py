@@ -219,13 +219,20 @@ class WorkerPool:
         """Send the job to a worker. Returns False if it has to wait."""
         task = get_task_id(job.key)
         probation = self.suspects.compute_probation(task)
-        worker = self._find_worker(job.tenant, scopes, suspect=task if probation else "")
+        planner = self._find_planner(job) if job.plan is not None and job.plan.pinned and not probation else None
+        worker = planner or self._find_worker(job.tenant, scopes, suspect=task if probation else "")
         if worker is None:
             return False
         if probation and not worker.load:
             worker.reserved_for, worker.probation = task, probation
         worker.start_job(job, timeout)
         return True
+
+    def _find_planner(self, job: Job) -> Worker | None:
+        """Return the worker that holds the snapshot of a pinned shard."""
+        run = job.key.task, job.key.run
+        usable = (at for at in self.list_live_workers() if at.tenant == job.tenant and not at.draining)
+        return next((worker for worker in usable if run in worker.held_runs and not worker.reserved_for), None)
 
     def _dequeue_job(self, key: JobKey) -> Job | None:
         """Take a waiting job out of its queue."""

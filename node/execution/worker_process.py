@@ -18,6 +18,7 @@ from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress
 from node.execution.job import build_report
 from node.execution.loop import StopReason
+from node.execution.plugin_calls import CheckRunReading
 from node.execution.plugin_context import PluginCounters
 from node.execution.spawning import spawn_worker
 from node.execution.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
@@ -38,6 +39,8 @@ from node.execution.worker_protocol import (
     encode_frame,
 )
 
+HOLD_TIMEOUT = 60.0
+"""Seconds after which a worker that has stopped asking about a run no longer counts as holding its snapshot."""
 EXIT_TIMEOUT = 5.0
 """Seconds that a worker gets to exit by itself after its socket was closed."""
 
@@ -93,6 +96,8 @@ class Worker(asyncio.Protocol):
         self.jobs: dict[JobKey, JobReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
         """Bundle number -> its members that are not yet done and have not left."""
+        self.held_runs: dict[tuple[str, str], float] = {}
+        """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
         self.ready = False
         self.leaving = False
         """It is exiting or dead, and not reaped yet."""
@@ -212,6 +217,10 @@ class Worker(asyncio.Protocol):
                     self._owner.counters.merge(counts)
 
     async def _answer_call(self, request: WorkerCall) -> None:
+        if request.name == CheckRunReading.wire_name:
+            self.idle_since = now = asyncio.get_running_loop().time()
+            self.held_runs = {run: at for run, at in self.held_runs.items() if now - at < HOLD_TIMEOUT}
+            self.held_runs[str(request.arguments.get("task")), str(request.arguments.get("run"))] = now
         self.send(await answer_call(request, self._owner.ask))
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more

@@ -99,7 +99,7 @@ class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    typed = mirrors_changes = True
+    typed = stages_runs = mirrors_changes = True
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:

@@ -3,16 +3,17 @@
 A run is cut into ranges of `_id`, which are read in parallel. The cuts come from a random sample, so they suit
 every kind of `_id`. A position is the `_id` of the last document read.
 
-A run ends at the highest `_id` that existed when it was planned. An incremental run also has an upper bound
-for its field; see `plugins.mongodb.incremental`.
+A full run reads one `snapshot`. Other runs end at the highest `_id` that existed when they were planned. An
+incremental run also has an upper bound for its field; see `plugins.mongodb.incremental`.
 
 `ShardPlan.end` is the last position of the shard and a `CursorWindow`, which is None in a full run. Plans of version
 1.0.0 have the position of the field's highest value in place of the window.
 """
 
+import contextlib
 import functools
 import json
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, cast
 
 import msgspec
@@ -38,6 +39,7 @@ from plugins.boundary import BoundaryRows, BoundaryState, find_future_limit, pla
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
+from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
 from plugins.mongodb.types import TYPED_OPTIONS, infer_schema, mark_native_fields
 from plugins.mongodb.values import (
     JSON_OPTIONS,
@@ -49,6 +51,7 @@ from plugins.mongodb.values import (
     to_position,
 )
 from plugins.selection import build_record_filter, check_field_exists, slice_range
+from plugins.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20
@@ -74,6 +77,7 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
         ),
     ] = msgspec.field(default_factory=dict)
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    snapshot: SnapshotOption = "try"
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.stream and not self.collection:
@@ -84,9 +88,11 @@ class MongoSource(Source[MongoSourceOptions]):
     """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
-    operational_options = frozenset({"password", "timeout"})
+    operational_options = frozenset({"password", "timeout", "snapshot"})
     deduplicates_overlap = True
     stream_options = ("stream", "collection")
+    _cluster_time: str | None = None
+    """That of all collections that this instance plans."""
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -139,16 +145,23 @@ class MongoSource(Source[MongoSourceOptions]):
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
             windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
+            snapshot = await self._plan_snapshot(collection) if wants_snapshot(self.context, request) else None
             last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
             cuts = await find_split_points(collection, shards, last)
         ends = [*cuts, None if last is None else to_position(last)]
         spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
         spans += [(None, [None, window]) for window in windows[1:]]
-        return [
+        plans = [
             ShardPlan(key=f"{index:04d}", start=start, end=msgspec.to_builtins(end))
             for index, (start, end) in enumerate(spans)
         ]
+        return plans if snapshot is None else assign_snapshot(self.context, plans, snapshot)
+
+    async def _plan_snapshot(self, collection: Collection) -> ShardSnapshot:
+        if self._cluster_time is None:
+            self._cluster_time = await read_cluster_time(collection)
+        return await plan_snapshot(collection, self._cluster_time)
 
     async def _plan_windows(
         self, collection: Collection, request: CollectRequest, since: Since
@@ -172,6 +185,17 @@ class MongoSource(Source[MongoSourceOptions]):
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        with translate_mongo_errors(self.options):
+            collection = await self._mongo.get_collection(context.request.stream)
+            read = functools.partial(self._read_batches, collection)
+            batches = read_shard(self.context, context, read, functools.partial(read_version, collection))
+            async with contextlib.aclosing(batches):
+                async for batch in batches:
+                    yield batch
+
+    async def _read_batches(
+        self, collection: Collection, context: CollectContext, snapshot: ShardSnapshot | None
+    ) -> AsyncGenerator[Batch, None]:
         """Yield the batches. If the shard selects documents, a batch may have no records and only move the position."""
         window, since = _parse_window(context.shard), context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
@@ -181,8 +205,9 @@ class MongoSource(Source[MongoSourceOptions]):
         schema = mark_native_fields(context.request.schema) if context.accepts_columns else context.request.schema
         # Documents are selected by their JSON forms, whichever form the sinks get.
         selects = within is not None or (selection is not None and selection.keep is not None)
-        with translate_mongo_errors(self.options):
-            collection = await self._mongo.get_collection(context.request.stream)
+        if snapshot is not None and snapshot.last:
+            context = msgspec.structs.replace(context, shard=msgspec.structs.replace(context.shard, end=None))
+        async with open_session(collection, snapshot.id if snapshot else "") as session:
             if selection is not None and selection.keep and position is None and context.shard.key == FIRST_SHARD:
                 position = to_position(MinKey())
                 missing = await _count_missing_values(
@@ -192,7 +217,7 @@ class MongoSource(Source[MongoSourceOptions]):
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
-            async for page, last in read_pages(collection, build_filter, low, context):
+            async for page, last in read_pages(collection, build_filter, low, context, session):
                 end = to_position(last["_id"])
                 is_typed = context.accepts_columns and not selects
                 decoded, rejected = decode_documents(page, TYPED_OPTIONS if is_typed else JSON_OPTIONS)
@@ -233,7 +258,11 @@ def _parse_window(shard: ShardPlan) -> CursorWindow | None:
 
 
 async def read_pages(
-    collection: Collection, build_filter: Callable[[Any], MongoFilter], low: Any, context: CollectContext
+    collection: Collection,
+    build_filter: Callable[[Any], MongoFilter],
+    low: Any,
+    context: CollectContext,
+    session: Any = None,
 ) -> AsyncIterator[tuple[bytes, dict[str, Any]]]:
     """Yield the documents as BSON, page by page, each page with its last document, as the driver returns it.
 
@@ -247,7 +276,7 @@ async def read_pages(
     while count != wanted:
         count, rest = wanted, b""
         cursor: Any = collection.find_raw_batches(
-            build_filter(low), sort=ID_ORDER, batch_size=count, allow_disk_use=True
+            build_filter(low), sort=ID_ORDER, batch_size=count, allow_disk_use=True, session=session
         )
         async with cursor:
             async for data in cursor:

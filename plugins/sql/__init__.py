@@ -22,6 +22,7 @@ Reading. `relation` describes a table, a view or a query. `shards` cuts it into 
 page by page in the order that `keyset` defines, and `choice` leaves out the rows that a range or a cursor does not
 select. `cursor_boundary` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps
 the cursor below open transactions. `snapshot` reads a relation without a key.
+`consistency` holds the snapshot of a full run, and `postgresql_snapshot` shares it between connections.
 `probing` finds the columns whose values need another type than the declared one. `batches` turns pages into batches,
 and `tables` into Arrow columns. `postgresql_pages`, `postgresql_values` and `postgresql_wire` read COPY, values and
 type modifiers of PostgreSQL.

@@ -3,6 +3,8 @@
 import contextlib
 from collections.abc import AsyncGenerator
 
+import msgspec
+
 from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
 from collect_node.plugin.exact_json import to_json
 from plugins.sql import scan
@@ -16,26 +18,34 @@ SIZE_SAMPLE_RECORDS = 20
 """Records sampled to estimate the size of a batch."""
 
 
-async def read_batches(
-    db: Database, relation: Relation, context: CollectContext, stream: str, schema: Schema
-) -> AsyncGenerator[Batch, None]:
-    """Yield the batches of a shard. If it selects rows, a batch may have no records and only move the position."""
-    rows, end, row_filter = prepare_scan(db, relation, context)
-    position, max_bytes = context.resume, context.batch_bytes if context.accepts_columns else 0
-    low = context.shard.start if position is None else position
-    async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:
-        async for page, last in slices:
-            batch = Batch(stream, [], position, last, schema=schema)
-            if not (context.accepts_columns and _fill_columns(batch, rows, page, row_filter)):
-                records, rejected = rows.convert_page(page)
-                filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
-                batch.records, batch.rejected = filtered.records, [*rejected, *filtered.rejected]
-                batch.dropped, batch.max_cursor = filtered.dropped, filtered.max_cursor
-                batch.bytes = estimate_bytes(records)
-            yield batch
-            position = last
-    if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
-        yield Batch(stream, [], None, None, schema=schema)
+class BatchReader(msgspec.Struct, frozen=True):
+    """Reads shards of a relation. `guard_page`: see `KeysetScan`; by default each page is a transaction."""
+
+    db: Database
+    relation: Relation
+    stream: str
+    schema: Schema
+    guard_page: scan.PageGuard | None = None
+
+    async def read_batches(self, context: CollectContext, *, single_page: bool = False) -> AsyncGenerator[Batch, None]:
+        """Yield the batches of a shard. If it selects rows, a batch may have no records and only move the position."""
+        rows, end, row_filter = prepare_scan(self.db, self.relation, context)
+        rows.guard_page, rows.single_page = self.guard_page or rows.guard_page, single_page
+        position, max_bytes = context.resume, context.batch_bytes if context.accepts_columns else 0
+        low = context.shard.start if position is None else position
+        async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:
+            async for page, last in slices:
+                batch = Batch(self.stream, [], position, last, schema=self.schema)
+                if not (context.accepts_columns and _fill_columns(batch, rows, page, row_filter)):
+                    records, rejected = rows.convert_page(page)
+                    filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
+                    batch.records, batch.rejected = filtered.records, [*rejected, *filtered.rejected]
+                    batch.dropped, batch.max_cursor = filtered.dropped, filtered.max_cursor
+                    batch.bytes = estimate_bytes(records)
+                yield batch
+                position = last
+        if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
+            yield Batch(self.stream, [], None, None, schema=self.schema)
 
 
 def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> bool:

@@ -30,6 +30,8 @@ ALIAS = "collect_query"
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
 Row = Sequence[Any]
+TableName = tuple[str | None, str]
+"""The schema, if it is not that of the connection, and the name."""
 ChangeCounter = Callable[[str, str, int], None]
 """See `PluginContext.count_changed_values`."""
 
@@ -267,6 +269,9 @@ class Database(abc.ABC):
     takes_tables: ClassVar[bool] = False
     """Whether the dialect has `insert_table`."""
 
+    exports_snapshots: ClassVar[bool] = False
+    """Whether other connections can read the snapshot of `begin_snapshot`."""
+
     label: str
     """The server and database, for error messages; without credentials."""
     _in_block = False
@@ -357,6 +362,29 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     async def end_transaction(self, *, commit: bool) -> None: ...
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- for others
+        """Return why a table cannot be read from a snapshot; "" if it can. `table` is None for a query."""
+        return f"{self.name} has no snapshots"
+
+    async def begin_snapshot(self) -> None:
+        """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
+        raise NotImplementedError
+
+    async def renew_snapshot(self) -> None:
+        """Keep the server from ending the transaction of `begin_snapshot` as idle."""
+        await self.fetch_rows("SELECT 1")
+
+    def guard_snapshot_page(self, table: TableName | None) -> contextlib.AbstractAsyncContextManager[None]:  # noqa: ARG002
+        """Surround each statement that reads a table in the transaction of `begin_snapshot`. Raises SnapshotLost."""
+        return contextlib.nullcontext()
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        """Read texts that are certain to change when rows change, for one table or for all tables of the schema.
+
+        The keys are names of tables, or "" for the whole database. Tables without such a text are left out.
+        """
+        return {}
 
     @abc.abstractmethod
     async def close(self) -> None:

@@ -23,6 +23,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers, parse_exact_number, to_json
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
+from plugins.snapshots import SnapshotLost
 from plugins.sql import mysql_types
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -36,6 +37,7 @@ from plugins.sql.database import (
     SqlCondition,
     TableChange,
     TableIndex,
+    TableName,
     TableSchema,
     WriteRules,
     build_lock_wait_error,
@@ -217,6 +219,13 @@ WHERE referenced_table_name IS NOT NULL
   AND {{own}}table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND {{own}}table_name = {PLACEHOLDER}"""
 
 
+_TABLES = f"SELECT {{columns}} FROM information_schema.tables WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE())"
+_NAMED = f" AND table_name = {PLACEHOLDER}"
+SNAPSHOT_ENGINES = ("innodb", "rocksdb")
+TABLE_CHANGED = 1412
+QUERY_KILLED = (1028, 1317)
+
+
 class Mysql(ServerDatabase):
     """A connection to MySQL or MariaDB."""
 
@@ -240,6 +249,9 @@ class Mysql(ServerDatabase):
         self._max_packet = 0
         self._read_connection: Any = None
         """The driver's connection that has the settings `_READ_SETTINGS`."""
+        self._has_snapshot = False
+        self._created: dict[TableName, Sequence[Row]] = {}
+        """When each table that the snapshot has read was created. It reveals a table that was swapped by RENAME."""
 
     async def connect(self) -> Self:
         from asyncmy.converters import conversions
@@ -371,9 +383,29 @@ class Mysql(ServerDatabase):
             else:
                 await cursor.close()
                 return False
-        self._abort_connection()  # otherwise the driver reads on to the end of the result
-        await self.connect()
+        if not self._has_snapshot:
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            await self.connect()
+        else:
+            await self._discard_result(cursor)
         return True
+
+    async def _discard_result(self, cursor: Any) -> None:
+        """Stop a statement without losing the transaction."""
+        from asyncmy.errors import MySQLError
+
+        with contextlib.suppress(CollectError):  # then it only takes longer
+            await self._kill_query()
+        async with self.guard_call():
+            try:
+                while await cursor.fetchmany(FETCH_ROWS):
+                    pass
+            except MySQLError as error:
+                if _get_error_number(error) not in QUERY_KILLED:
+                    raise
+                self.connection._result.unbuffered_active = False  # noqa: SLF001 -- the driver would wait for more rows
+            with contextlib.suppress(MySQLError):  # if the statement had ended already, the next one may be hit
+                await self.connection.cursor().execute("DO 0")
 
     @contextlib.asynccontextmanager
     async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
@@ -413,6 +445,62 @@ class Mysql(ServerDatabase):
             await self.execute("COMMIT" if commit else "ROLLBACK")
             self._in_transaction = False
             await self.execute("SET wait_timeout = DEFAULT")
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:
+        """The tables behind a view or a query are not known, so all tables of the database count."""
+        schema, name = table or (None, "")
+        engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine") + _NAMED, schema, name)
+        if not engines or engines[0][1] is None:
+            engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine"), schema)
+        for other, engine in engines:
+            if engine is not None and engine.lower() not in SNAPSHOT_ENGINES:
+                return f"{other} has the engine {engine}, which has no snapshots; use InnoDB"
+        return ""
+
+    async def begin_snapshot(self) -> None:
+        await self.execute(_READ_SETTINGS)
+        await self.renew_snapshot()
+        await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        self._in_transaction = self._has_snapshot = True
+        await self.execute("START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT")
+        await self.execute("SAVEPOINT collect_page")
+
+    async def renew_snapshot(self) -> None:
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+
+    @contextlib.asynccontextmanager
+    async def guard_snapshot_page(self, table: TableName | None) -> AsyncIterator[None]:
+        """Release the metadata locks after each page, as mysqldump does after each table."""
+        changed = SnapshotLost(f"{table[1] if table else 'a table'} was truncated, altered or replaced during the run")
+        try:
+            yield
+            if table is not None:
+                created = await self.fetch_rows(_TABLES.format(columns="create_time") + _NAMED, *table)
+                if self._created.setdefault(table, created) != created:
+                    raise changed
+        except CollectError as error:
+            if _get_error_number(error.__cause__ or error) in (TABLE_CHANGED, NO_TABLE):
+                raise changed from None
+            raise
+        finally:
+            if self._is_open() and not self._interrupted:
+                await self._release_page_locks()
+
+    async def _release_page_locks(self) -> None:
+        try:
+            await self.execute("ROLLBACK TO SAVEPOINT collect_page")
+        except Permanent:  # an error has rolled the transaction back
+            self._abort_connection()
+            raise Retryable(f"{self.label}: has ended the transaction", code="unreachable") from None
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
+        """Only MyISAM has a reliable time of the last change. It is in seconds, so a recent one proves nothing."""
+        if not (self._mariadb or self._is_mysql_5):
+            await self.execute("SET information_schema_stats_expiry = 0")
+        settled = " AND engine = 'MyISAM' AND update_time < now() - INTERVAL 1 SECOND"
+        statement = _TABLES.format(columns="table_name, concat(update_time)") + settled
+        rows = await (self.fetch_rows(statement + _NAMED, schema, name) if name else self.fetch_rows(statement, schema))
+        return dict(map(tuple, rows))
 
     def _take_connection(self, other: Self) -> None:
         self.connection, self._transport, other.connection, other._transport = (

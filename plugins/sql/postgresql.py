@@ -34,6 +34,7 @@ from plugins.sql.database import (
     SqlCondition,
     TableChange,
     TableIndex,
+    TableName,
     TableSchema,
     WriteRules,
     build_lock_wait_error,
@@ -130,7 +131,7 @@ class Postgresql(ServerDatabase):
 
     name = "PostgreSQL"
     max_name_bytes = 63
-    nulls_last = swaps_tables = takes_tables = True
+    nulls_last = swaps_tables = takes_tables = exports_snapshots = True
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
     types = {"name": "text", "integer": "bigint", "text": "text", "timestamp": "timestamptz"}
 
@@ -287,6 +288,25 @@ class Postgresql(ServerDatabase):
             if self._blocked and self._lock_key:
                 self._blocked = False
                 await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- each page checks it
+        return ""
+
+    async def begin_snapshot(self) -> None:
+        await self.begin_transaction(read_only=True)
+        await self.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        """The text of a snapshot changes with each commit that has written anything on the server."""
+        with contextlib.suppress(Permanent):  # not every compatible server has it
+            [[version]] = await self.fetch_rows("SELECT txid_current_snapshot()::text")
+            return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
+        return {}
+
+    @property
+    def announced_pid(self) -> int:
+        """The process id that the server has sent at the login. A pooler makes one up."""
+        return int(self._connection.get_server_pid())
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """A statement on its own needs two more round trips; see `_ensure_transaction`."""

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent, Schema
 from collect_node.plugin.types import DECIMAL, NULL, Field, parse_type
 from plugins.option_decoding import find_nearest_name
-from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableSchema
+from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 
 
@@ -18,6 +18,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
     `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
     `keyless`: nothing orders the rows, and `order` is a digest of their values. `typed`: see `read_exactly`.
+    `table`: None for a query.
     """
 
     name: str
@@ -31,6 +32,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     primary_key: tuple[str, ...] = ()
     keyless: bool = False
     typed: bool = False
+    table: TableName | None = None
 
     @property
     def schema(self) -> Schema:
@@ -131,6 +133,7 @@ async def describe_table(
         source=f"{only}{db.quote_table(schema, name)} AS {ALIAS}",
         columns=described.columns,
         unique=unique,
+        table=(schema, name),
         indexes=described.indexes,
         primary_key=() if described.inherited and children else find_primary_key(described),
     )

@@ -1,8 +1,8 @@
 """Reads the rows of a relation in the order of some columns, page by page.
 
-A position is the key of the last row that was read; see `keyset`. Each page is a short read-only transaction. So a slow
-sink keeps no transaction open, a pause costs the database nothing, and a read resumes after any row. The next page is
-fetched while the sinks store this one.
+A position is the key of the last row that was read; see `keyset`. Each page is a short read-only transaction, unless
+`guard_page` puts it into a snapshot. So a slow sink keeps no table locked, and a read resumes after any row. The next
+page is fetched while the sinks store this one.
 
 A page of columns is sized by bytes. Its first rows show how wide the rows are, and so how many fit. Its end thus
 depends only on where it begins, and a shard that is read again gives the same batches.
@@ -35,6 +35,8 @@ FIRST_ROWS = 32
 """The rows by which the size of a page is estimated."""
 MAX_TIED_PAGES = 16
 """Rows that share a position cannot be split over pages. Together they may be this many times `MAX_PAGE_BYTES`."""
+PageGuard = Callable[[], contextlib.AbstractAsyncContextManager[None]]
+"""Surrounds each statement of a scan, and gives it its transaction."""
 
 
 async def has_row(db: Database, relation: Relation, condition: SqlCondition) -> bool:
@@ -42,6 +44,10 @@ async def has_row(db: Database, relation: Relation, condition: SqlCondition) -> 
     statement = f"SELECT 1 FROM {relation.source} WHERE {condition.text} LIMIT 1"
     async with db.transaction(read_only=True):
         return bool(await db.fetch_rows(statement, *condition.values))
+
+
+class SeveralPages(Exception):
+    """The rows of a scan with `single_page` do not fit into one statement. None of them was returned."""
 
 
 class RowChunk(msgspec.Struct):
@@ -68,6 +74,8 @@ class KeysetScan:
         self._keyset = Keyset(db, order)
         self._where = where
         self._keep = keep
+        self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
+        self.single_page = False
         self.columns = relation.columns
         columns = [*relation.columns.values()]
         self._names = [column.name for column in columns]
@@ -148,6 +156,8 @@ class KeysetScan:
         try:
             while True:
                 page, following = await prefetch
+                if following is not None and self.single_page:
+                    raise SeveralPages
                 if following is not None:
                     prefetch = asyncio.ensure_future(read(following, end, count))
                 if page.rows:
@@ -206,7 +216,7 @@ class KeysetScan:
         """
         statement = f"SELECT {select} FROM {self._relation.source} WHERE {where.text} {suffix}"
         large_columns, limit = (self._large_columns, max_bytes) if max_bytes else ((), sys.maxsize)
-        async with self._db.transaction(read_only=True):
+        async with self.guard_page():
             page = await self._db.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
             return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, ShardPlan
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
-from plugins.sql.batches import read_batches
+from plugins.sql.batches import BatchReader
 from plugins.sql.database import Database, match_keys
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
@@ -45,6 +45,6 @@ async def read_selection(
     is_whole = selection.above is None and selection.up_to is None
     ordered = table.adapt_order(irregular=await has_irregular_key(db, table), index_order=is_whole)
     context = replace(context, shard=ShardPlan(key="0", start=selection.above, end=selection.up_to))
-    async with contextlib.aclosing(read_batches(db, ordered, context, empty.stream, empty.schema)) as batches:
+    async with contextlib.aclosing(BatchReader(db, ordered, empty.stream, empty.schema).read_batches(context)) as batches:
         async for batch in batches:
             yield batch

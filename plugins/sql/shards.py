@@ -154,7 +154,7 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
         return [None, None]
     low, top = _get_first_column(await scan.find_edge_position(last=False)), _get_first_column(last_position)
     shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
-    if shard_count > 1 and await _is_too_small_to_shard(db, relation):
+    if shard_count > 1 and await is_too_small_to_shard(db, relation):
         shard_count = 1
     if type(low) is int and type(top) is int and relation.order[0].arithmetic:
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
@@ -167,7 +167,7 @@ def _get_first_column(position: Position) -> Any:
     return position[0] if isinstance(position, list) else position
 
 
-async def _is_too_small_to_shard(db: Database, relation: Relation) -> bool:
+async def is_too_small_to_shard(db: Database, relation: Relation) -> bool:
     async with db.transaction(read_only=True):
         return not await db.fetch_rows(f"SELECT 1 FROM {relation.source} LIMIT 1 OFFSET {MIN_ROWS_TO_SHARD}")
 

@@ -128,6 +128,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"upsert", "append", "replace"})
+    stages_runs = True
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = typed = mirrors_changes = True
     first_run_modes = frozenset({"upsert"})

@@ -42,7 +42,7 @@ class SnapshotScan(scan.KeysetScan):
         where, max_bytes = join_and(self._where), max_bytes or scan.MAX_PAGE_BYTES
         statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
         self._rows = self._checksum = 0
-        async with self._db.transaction(read_only=True), self._db.open_cursor(statement, where.values) as fetch:
+        async with self.guard_page(), self._db.open_cursor(statement, where.values) as fetch:
             while low is not None and (left := int(low.partition("x")[0]) - self._rows) > 0:
                 if not (await self._fetch_page(fetch, min(left, count), max_bytes)).rows:
                     break

@@ -1,7 +1,7 @@
 """Collects tables, views and queries of a database.
 
-A full run is cut into ranges of the key, which are read in parallel. The plan fixes the last key, so rows that are
-added later belong to the next run.
+A full run is cut into ranges of the key, which are read in parallel. They read one snapshot; see `consistency`.
+Without one, the plan fixes the last key, so rows that are added later belong to the next run.
 
 An incremental run also leaves out rows whose field has risen above the highest value at the time of the plan. They
 changed while the run was reading, and the next run collects them. Otherwise the cursor could pass rows that changed
@@ -38,8 +38,9 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
-from plugins.sql import relation
-from plugins.sql.batches import read_batches
+from plugins.snapshots import SnapshotOption, read_shard, wants_snapshot
+from plugins.sql import consistency, relation
+from plugins.sql.batches import BatchReader
 from plugins.sql.choice import is_natively_ordered
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
 from plugins.sql.cursor_boundary import find_max_value
@@ -84,6 +85,7 @@ class SqlSourceOptions(SqlOptions):
         ),
     ] = ""
     stream: Annotated[str, about("A label for the records. By default the name of the table.", "orders")] = ""
+    snapshot: SnapshotOption = "try"
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -113,7 +115,7 @@ class SqlSource(Source[SqlSourceOptions]):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"full", "incremental", "range"})
-    operational_options = OPERATIONAL_OPTIONS
+    operational_options = OPERATIONAL_OPTIONS | {"snapshot"}
     default_batch_records = 500  # more do not fit into the cache of a core
     columnar = True
     deduplicates_overlap = True
@@ -129,6 +131,7 @@ class SqlSource(Source[SqlSourceOptions]):
         await super().initialize(context)
         self._db: Database | None = None
         self._probed: dict[str, Schema] = {}
+        self._snapshots: consistency.SnapshotPlanner | None = None
         self.source_state: dict[str, Any] = {}
 
     async def warm_up(self) -> None:
@@ -184,15 +187,18 @@ class SqlSource(Source[SqlSourceOptions]):
             irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
             label = f"-{_make_table_label(table.name)}" if combined else ""
-            for plan in await self._plan_relation(adapted, request, bound):
+            for plan in await self._plan_relation(adapted, request, bound, len(relations)):
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key))
         return plans
 
     async def _plan_relation(
-        self, table: Relation, request: CollectRequest, bound: UpperBound | None
-    ) -> list[ShardPlan]:
+        self, table: Relation, request: CollectRequest, bound: UpperBound | None, tables: int
+    ) -> Sequence[ShardPlan]:
         db = await self._ensure_connected()
+        if wants_snapshot(self.context, request):
+            self._snapshots = self._snapshots or consistency.SnapshotPlanner(self.context, db)
+            return await self._snapshots.plan_table(table, request, request.hints.get("full_streams", tables))
         if bound is None or request.since is None:
             return await plan_shards(db, table, request)
         last = msgspec.convert(request.source_state.get(table.name, ()), BoundaryState)
@@ -241,7 +247,11 @@ class SqlSource(Source[SqlSourceOptions]):
         db, stream = await self._ensure_connected(), self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
         schema = table.legacy_schema if self.context.legacy else table.schema
-        async with contextlib.aclosing(read_batches(db, table, context, stream, schema)) as batches:
+        read = functools.partial(
+            consistency.read_snapshot_batches, self.context, BatchReader(db, table, stream, schema)
+        )
+        read_version = functools.partial(consistency.read_version, db, table)
+        async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
             async for batch in batches:
                 yield batch
 

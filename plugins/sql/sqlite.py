@@ -36,6 +36,7 @@ from plugins.sql.database import (
     SortKey,
     TableChange,
     TableIndex,
+    TableName,
     TableSchema,
     WriteRules,
     build_lock_wait_error,
@@ -195,6 +196,36 @@ class Sqlite(Database):
 
     async def end_transaction(self, *, commit: bool) -> None:
         await self._run_in_thread(lambda db: db.commit() if commit else db.rollback())
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:
+        [[mode]] = await self._run_trusted("PRAGMA journal_mode")
+        remedy = "run PRAGMA journal_mode = WAL on it"
+        return "" if mode == "wal" else f"a snapshot would have blocked the writers of {self.label}; {remedy}"
+
+    async def begin_snapshot(self) -> None:
+        await self._run_trusted("BEGIN")
+        await self.fetch_rows("SELECT 1 FROM sqlite_master LIMIT 1")
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
+        """Use the times of the files. Opening one here would drop the locks that this process has on it."""
+        version = []
+        for file in (self._file, Path(f"{self._file}-wal")):
+            with contextlib.suppress(OSError):
+                status = file.stat()
+                version += [status.st_ino, status.st_size, status.st_mtime_ns] if status.st_size else []
+        return {"": hashlib.blake2b(repr(version).encode(), digest_size=8).hexdigest()}
+
+    async def _run_trusted(self, statement: str) -> Sequence[Row]:
+        """Run a statement of a source that the queries of users may not run."""
+
+        def run_statement(db: sqlite3.Connection) -> Sequence[Row]:
+            db.set_authorizer(None)
+            try:
+                return db.execute(statement).fetchall()
+            finally:
+                db.set_authorizer(_authorize_reader)
+
+        return await self._run_in_thread(run_statement)
 
     async def close(self) -> None:
         self._interrupt_statement()

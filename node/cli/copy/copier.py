@@ -97,12 +97,13 @@ class Copier:
         self._keeps_state = True
         self._node.start_scheduling()
         task, code = await self._wait_for_run()
+        is_snapshot = self._job.task.spec.source.get("snapshot") == "require"
         if self.result.resumed and (code == "source-changed" or (self._is_incremental and not code)):
             if not code:
                 self._finish_run(task, code)
             await (self._start_run() if self._job.adds_records else self._start_over())
             task, code = await self._wait_for_run()
-        elif self.result.resumed and not files.to_local_path(self._job.task.spec.source.get("path")):
+        elif self.result.resumed and not (is_snapshot or files.to_local_path(self._job.task.spec.source.get("path"))):
             self.result.warnings.append(RESUMED_WARNING)
         self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
         self._run = self._run if code else ""

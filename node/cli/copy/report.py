@@ -121,6 +121,7 @@ def add_run(
         result.changed_values = dict(Counter(result.changed_values) + Counter(changed))
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
+    result.warnings += task.run.warnings
     result.warnings += [f"{count:,} left out: {reason}" for reason, count in task.run.records.dropped.items()]
     result.warnings += [
         f"{status.name or only}: {text}"

@@ -22,6 +22,8 @@ PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one."""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
+SNAPSHOT_LOST = "snapshot-lost"
+"""The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
@@ -220,6 +222,7 @@ class JobCounts(msgspec.Struct, array_like=True):
     fields: Fields = {}
     changed: Drops = {}
     schema_changes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

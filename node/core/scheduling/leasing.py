@@ -185,6 +185,9 @@ class Leasing:
         return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
 
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
+        if shard.plan.pinned and (planner := NodeId(shard.plan.affinity or "")) in self.list_eligible_nodes(task.needs):
+            credit = self._get_credit(planner)
+            return planner if (credit.short if task.is_short else credit.long) > 0 else None
         speeds = task.get_node_speeds(shard)
         if task.is_short:
             return self._pick_short_job_node(task.needs, speeds)

@@ -106,7 +106,7 @@ def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
         states[state] += 1
         due_ms = max(due_ms, fact.scheduled_ms)
         if fact.state in GOOD_STATES:
-            totals = totals.add(replace(fact.totals, fields={}, schema_changes=()))
+            totals = totals.add(replace(fact.totals, fields={}, schema_changes=(), warnings=()))
         if not is_scheduled_run(name):
             requested[name] = state
     return RunSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)

@@ -25,6 +25,7 @@ from node.core.scheduling.dead_letters import (
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.restarts import RESTARTED, should_restart_run
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.shards import OPEN_STATES, LiveShard
@@ -169,7 +170,7 @@ class ResultRecorder:
         """
         counts = report.counts
         notable = counts.dead or counts.drops or counts.fields or counts.changed or counts.schema_changes
-        if report.state == "done" and not (report.letters or notable):
+        if report.state == "done" and not (report.letters or notable or counts.warnings):
             self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
@@ -220,7 +221,8 @@ class ResultRecorder:
         fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
         changed = model.merge_drop_counts(base.changed, counts.changed)
         changes = model.merge_schema_changes(before.schema_changes, counts.schema_changes)
-        shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields, changed, changes)
+        size, warnings = base.bytes + counts.bytes, model.merge_schema_changes(before.warnings, counts.warnings)
+        shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings)
         shard.max_cursor = merge_reported(shard.max_cursor, report.high)
         shard.at_ms = self.scheduler.wall_ms
         self.counters.add_progress(task.tenant, before, shard.totals)
@@ -252,7 +254,8 @@ class ResultRecorder:
     def _store_plan(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.phase != "plan":
             return
-        shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
+        pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
+        shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         plan = RunPlan(run.token, shards, run.step.node or "", report.notes, report.schema, [*report.stream_plans])
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
@@ -391,6 +394,8 @@ class ResultRecorder:
 
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
         """End the run. If it has published everything and the task has steps, begin those instead."""
+        restarts = state == "failed" and should_restart_run(run)
+        state = "cancelled" if restarts else state
         if run.loaded is None:
             self._finish_load(task, run, state)
             if run.effective.spec.steps and state in GOOD_STATES and not error:
@@ -399,6 +404,8 @@ class ResultRecorder:
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
                 return
         fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, error=error)
+        if restarts:
+            fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=RESTARTED)
         self.scheduler.queue_run_fact(task, "r", run.name, fact)
         task.run = None
         task.mark_run_ended(run.name)

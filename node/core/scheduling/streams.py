@@ -6,9 +6,12 @@ until the stream's other shards have succeeded. If one of them fails, it is canc
 If the sinks have foreign keys, a stream is read only after the streams that it refers to are published or have failed.
 Rows can only be deleted in the opposite order. So if a sink refuses to publish a stream that others refer to, it is
 published once more after them.
+
+A run that may start again (see `restarts`) publishes no stream until all have been read.
 """
 
 import functools
+import itertools
 import math
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence
@@ -17,7 +20,7 @@ from typing import Any
 from collect_node.plugin import Since
 from collect_node.plugin.ordering import advance_cursor
 from collect_node.plurals import format_count
-from node.core.protocol.jobs import explain_missing_cursor, explain_unusable_run
+from node.core.protocol.jobs import SNAPSHOT_LOST, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import OPEN_STATES, LiveShard, ShardSet
 from state.facts import StreamPlan, StreamState, Totals, make_publish_key, split_shard_key
 
@@ -48,6 +51,7 @@ class RunStreams:
         self.concurrency = max(MIN_CONCURRENCY, max(map(len, self._readers.values()), default=0))
         if any(plan.serial for plan in plans):
             self.concurrency = 1
+        self._may_restart = any(shard.plan.restarts for shard in shards.values())
         self._reading = dict.fromkeys(self._readers)
         self._ready = deque[LiveShard]()
         self._publishing: list[LiveShard] = []
@@ -75,16 +79,29 @@ class RunStreams:
         names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
         blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
-        self._release_waiting_streams(publishes=not blocker)
-        if blocker:
+        failed = self._shards.list_shards_in_states("failed") if self._may_restart else ()
+        is_lost = any(shard.code == SNAPSHOT_LOST for shard in failed)
+        is_held = bool(blocker or is_lost or (self._may_restart and self._reading))
+        self._release_waiting_streams(publishes=not is_held)
+        if is_held:
+            state, error = ("cancelled", "") if is_lost else ("failed", blocker)
             while self._ready and not self._reading:
-                closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
+                closed.append(_close_shard(self._ready.popleft(), state, error))
             return closed
         self._publishing = [shard for shard in self._publishing if shard.state in OPEN_STATES]
-        while self._ready and len(self._publishing) < MAX_PUBLISHING:
-            self._publishing.append(shard := self._ready.popleft())
+        publishable = itertools.filterfalse(self._awaits_parent, self._ready)
+        for shard in [*itertools.islice(publishable, MAX_PUBLISHING - len(self._publishing))]:
+            self._ready.remove(shard)
+            self._publishing.append(shard)
             self._shards.lease_next(shard)
         return closed
+
+    def _awaits_parent(self, publish: LiveShard) -> bool:
+        """Check whether a stream that was read early must wait until a stream that it refers to is published."""
+        parents = self.plans[split_shard_key(publish.key)[0]].after if self._may_restart else ()
+        return any(
+            self._shards[make_publish_key(name)].state in OPEN_STATES and name not in self._deferred for name in parents
+        )
 
     def _finish_reading(self, name: str) -> Iterator[LiveShard]:
         """Queue the stream for publishing if its shards have ended. Yields its publishing shard if that cannot run."""

@@ -18,6 +18,7 @@ from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dependencies import UpstreamState, find_triggered_run
 from node.core.scheduling.eligibility import PROGRAM_PREFIX, TaskRequirements, find_secret_names
+from node.core.scheduling.restarts import list_restart_requests
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
@@ -235,6 +236,8 @@ class LiveTask:
         requested = [*first, *self.desired.requests]
         if not self.due_times and self.id.group_index not in self.group.tasks:
             return requested
+        if restarts := [*list_restart_requests(self.facts, requested)]:
+            requested = sorted([*requested, *restarts], key=lambda request: request.run)
         names = {request.run for request in requested}
         instants = [RunRequest(self._derive_run_id(ms), 0, ms, "schedule") for ms in self.due_times]
         begun = [

@@ -38,6 +38,7 @@ from node.calls import Call, R, handles
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.error_summary import describe_dead_letters, summarize_errors
+from node.execution.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.listing import PageCursor
@@ -57,6 +58,10 @@ class TaskCall(Call[R]):
 
 class ReadRuns(TaskCall[list[Run]], name="runs"):
     pass
+
+
+class ReadRunIsReading(TaskCall[bool], name="run-is-reading"):
+    run: str
 
 
 class ReadCoverage(TaskCall[Coverage], name="coverage"):
@@ -235,7 +240,18 @@ class TaskReads:
     async def _answer_node_log(self, call: ReadNodeLog) -> list[LogEntry]:
         return self._host.task_logs.list_entries(call.id)
 
+    @handles
+    async def _forward_reading_check(self, call: CheckRunReading) -> bool:
+        return await self._replicas.read_about(
+            TaskRef(call.task), lambda task_id: ReadRunIsReading(task_id, call.run), home_only=True
+        )
+
     # ---- on a replica of the slot
+
+    @handles
+    async def _answer_run_is_reading(self, call: ReadRunIsReading) -> bool:
+        reader = self._store.open_possibly_deleted_task(call.id)
+        return not reader.desired.deleted and reader.is_run_reading(call.run)
 
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
@@ -252,6 +268,7 @@ class TaskReads:
                 404, "no-such-run", f"task {call.id} has no run {call.run[:64]!r}, or no longer keeps it"
             )
         task = describe_with_streams(reader, run)
+        task.warnings += task.run.warnings if task.run else ()
         if task.changes and task.run and (at := find_change_position(reader.live_task, task.run.id)):
             task.warnings += at.warnings
         return task

@@ -102,7 +102,7 @@ def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
             dropped = [f"left out: {count:,} {reason}" for reason, count in run.records.dropped.items()]
             records = format_count(run.records.written, "record")
             details = filter(None, (run.state, records, run.error, *changed, *dropped, *anomalies))
-            for change in run.schema_changes:
+            for change in (*run.schema_changes, *run.warnings):
                 yield LogEntry(run.finished_at, f"run {run.id}: {change}", "warning")
             level = RUN_LEVELS.get(run.state, "warning" if changed or anomalies else "info")
             yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}", level)

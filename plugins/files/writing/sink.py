@@ -143,6 +143,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
+    stages_runs = True
     operational_options = frozenset({"compact"})
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)

@@ -1,0 +1,52 @@
+"""Starts a run again that has lost a snapshot which it requires.
+
+The run ends as cancelled, before anything of it is published, and its fact asks for a successor. That is an ordinary
+new run, so the sinks discard what the first one has staged. Its id follows from the id of the first one: it sorts
+directly after it, and has the same last part, so a client that waits for the run also waits for the successor.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import SNAPSHOT_LOST
+from node.core.scheduling.run import LiveRun
+from state import merge
+from state.entries import TaskFacts
+from state.merge import RunRequest
+
+RESTARTED = "restarted"
+"""The error code of a run that has a successor."""
+MAX_RESTARTS = 3
+"""How often a run starts again before it fails."""
+_INFIX = "-again"
+
+
+def _split_run_id(run: str) -> tuple[str, int]:
+    """Return the id of the first run, and the number of restarts since."""
+    first, _, rest = run.partition(_INFIX)
+    return first, int(rest[0]) if rest[:1].isdigit() else 0
+
+
+def should_restart_run(run: LiveRun) -> bool:
+    """Check whether a run that has failed starts again."""
+    is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in run.list_failed_shards())
+    return is_lost and not run.published and _split_run_id(run.name)[1] < MAX_RESTARTS
+
+
+def find_successor(facts: TaskFacts, run: str) -> str:
+    """Return the id of the run that takes the place of this one; "" if there is none."""
+    fact = merge.pick_run_fact(facts.runs[run].facts) if run in facts.runs else None
+    if fact is None or fact.error_code != RESTARTED:
+        return ""
+    first, restarts = _split_run_id(run)
+    return f"{first}{_INFIX}{restarts + 1}-{first.rpartition('-')[2]}"
+
+
+def list_restart_requests(facts: TaskFacts, requested: Sequence[RunRequest]) -> Iterator[RunRequest]:
+    """Yield a request for each successor. `requested`: what users have asked for."""
+    for name, run in facts.runs.items():
+        if successor := find_successor(facts, name):
+            first = _split_run_id(name)[0]
+            scheduled = RunRequest(first, 0, next(iter(run.facts.values())).scheduled_ms, "schedule")
+            yield replace(next((at for at in requested if at.run == first), scheduled), run=successor, origin="")
