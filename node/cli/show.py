@@ -345,6 +345,7 @@ def format_task(task: Task, names: NodeNames) -> str:
     }
     if run is not None:
         head |= {name if name == "run" else f"run {name}": value for name, value in build_run_row(run).items()}
+        del head["run warnings"]  # they are among those of the task
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"

@@ -267,9 +267,10 @@ class TaskReader:
             return False
         if request is not None and request.run == name and self.live_task.is_cancelled(request):
             return False
-        if live is None or live.name != name or live.phase in ("plan", "wait"):
-            return True
-        return any(shard.plan.snapshot for shard in live.shards.list_shards_in_states(*OPEN_STATES))
+        if live is None or live.name != name:
+            return request is not None and request.run <= name  # this replica may be behind
+        shards = live.shards.list_shards_in_states(*OPEN_STATES)
+        return live.phase in ("plan", "wait") or any(shard.plan.snapshot for shard in shards)
 
     def _open_shards(self, name: str) -> ShardReader:
         live = self.live_run if self.live_run is not None and self.live_run.name == name else None

@@ -28,6 +28,8 @@ async def read_cluster_time(collection: Collection) -> str:
 
 async def plan_snapshot(collection: Collection, cluster_time: str) -> ShardSnapshot:
     """Check that the collection can be read at this time."""
+    from pymongo.errors import OperationFailure
+
     if not cluster_time:
         reason = "a standalone MongoDB server has no snapshots; make it a replica set of one"
         return ShardSnapshot(missing=reason, version=await read_version(collection))
@@ -36,6 +38,8 @@ async def plan_snapshot(collection: Collection, cluster_time: str) -> ShardSnaps
             await collection.find_one({}, {"_id": 1}, session=session, max_time_ms=MAJORITY_WAIT_MS)
     except SnapshotLost as lost:
         return ShardSnapshot(missing=str(lost))
+    except OperationFailure as error:  # compatible servers have codes of their own
+        return ShardSnapshot(missing=_describe_refusal(collection, error))
     return ShardSnapshot(cluster_time)
 
 
@@ -70,6 +74,10 @@ async def open_session(collection: Collection, cluster_time: str) -> AsyncIterat
             remedy = "raise minSnapshotHistoryWindowInSeconds"
             raise SnapshotLost(f"the run took longer than the server keeps its history; {remedy}") from None
         if error.code in UNAVAILABLE_CODES:
-            name = (error.details or {}).get("codeName", error.code)
-            raise SnapshotLost(f"the server cannot read {collection.name} from a snapshot ({name})") from None
+            raise SnapshotLost(_describe_refusal(collection, error)) from None
         raise
+
+
+def _describe_refusal(collection: Collection, error: Any) -> str:
+    cause = (error.details or {}).get("codeName", error.code)
+    return f"the server cannot read {collection.name} from a snapshot ({cause})"

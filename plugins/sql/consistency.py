@@ -1,7 +1,8 @@
 """Takes and holds the snapshot of a full run. `plugins.snapshots` decides what happens without it.
 
 A snapshot is an open transaction on a connection of its own, the holder. Table locks are taken for each page only, so a
-snapshot never makes an ALTER TABLE of the application wait for longer than a page.
+snapshot never makes an ALTER TABLE of the application wait for longer than a page. MariaDB cannot release them, so its
+holder watches for a statement that waits, and then gives the snapshot up.
 
 PostgreSQL exports the snapshot, and each page imports it on the connection of its shard. Each node that reads a large
 table adds a holder that exports it once more, so it survives the node that took it. Other databases can read it only
@@ -35,6 +36,8 @@ from plugins.sql.shards import is_too_small_to_shard, plan_shards
 
 FIRST_POLL, POLL_INTERVAL = 0.05, 1.0
 """Seconds between two questions of a holder. They begin short, because most runs end within moments."""
+LOCK_POLL_INTERVAL = 0.25
+"""Seconds between two checks whether a statement waits for the locks of a holder."""
 MAX_HOLDERS, MAX_HOLDER_WAIT = 8, 5.0
 """Holders that one worker keeps for the plans on one database, and the seconds that another plan waits for a place.
 Many tasks may be planned long before their shards run, and must not use up the connections of the server.
@@ -48,6 +51,9 @@ class Holder:
         self.db, self.id = db, snapshot_id
         self._lock, self._is_open = asyncio.Lock(), True
         self._watcher: asyncio.Task[None] | None = None
+        self._locked: set[str] = set()
+        """The relations whose locks the transaction has kept."""
+        self._reason = INTERRUPTED
 
     @classmethod
     async def open(cls, context: PluginContext, snapshot_id: str = "", exported: str = "") -> "Holder":
@@ -78,7 +84,7 @@ class Holder:
                     if not await asyncio.wait_for(context.is_run_reading(), STALL_TIMEOUT / 3):
                         break
                     confirmed = time.monotonic()
-                await asyncio.sleep(delay := min(2 * delay, POLL_INTERVAL))
+                await self._watch_locks(context, delay := min(2 * delay, POLL_INTERVAL))
                 if delay == POLL_INTERVAL and not self._lock.locked():
                     with contextlib.suppress(SnapshotLost):
                         async with self._use_connection():
@@ -88,6 +94,22 @@ class Holder:
             _get_holders(context).pop(self.id, None)
             async with self._lock:
                 await self.db.close()
+
+    async def _watch_locks(self, context: PluginContext, seconds: float) -> None:
+        """Wait for this time. Ends the snapshot if a statement of another session waits for its locks."""
+        end = time.monotonic() + seconds
+        while self._is_open and (left := end - time.monotonic()) > 0:
+            await asyncio.sleep(min(left, LOCK_POLL_INTERVAL))
+            with contextlib.suppress(CollectError):
+                if self._locked and await self._is_lock_awaited(context):
+                    self._is_open, self._reason = False, "it gave way to a statement that changes or locks a table"
+
+    async def _is_lock_awaited(self, context: PluginContext) -> bool:
+        other = await connect_database(context, pooled=context.options.query is None)
+        try:
+            return await other.is_lock_awaited([*self._locked])
+        finally:
+            await other.close()
 
     def on_close(self, callback: Callable[[], None]) -> None:
         assert self._watcher is not None
@@ -103,7 +125,7 @@ class Holder:
     async def _use_connection(self) -> AsyncIterator[None]:
         async with self._lock:
             if not self._is_open:
-                raise SnapshotLost(INTERRUPTED)
+                raise SnapshotLost(self._reason)
             try:
                 yield
             except CollectError as error:
@@ -115,11 +137,17 @@ class Holder:
                 self._is_open = False
                 raise
 
+    async def note_table(self, table: Relation) -> None:
+        """Let the connection note which table has this name now, so that it notices a swap before the first page."""
+        async with self._use_connection(), self.db.guard_snapshot_page(table.table):
+            pass
+
     @contextlib.asynccontextmanager
     async def guard_page(self, table: Relation) -> AsyncIterator[None]:
         """Let one statement read the table through this connection."""
         async with self._use_connection(), self.db.guard_snapshot_page(table.table):
             yield
+            self._locked |= {table.source} if self.db.keeps_snapshot_locks else set()
 
 
 def _get_holders(context: PluginContext) -> dict[str, Holder]:
@@ -149,6 +177,9 @@ class SnapshotPlanner:
         if not (is_small or snapshot.missing) and (tables > 1 or db.exports_snapshots):
             snapshot = self._shared = self._shared or await self._take_snapshot()
         is_serial = not (snapshot.missing or db.exports_snapshots)
+        if is_serial and (holder := _get_holders(context).get(snapshot.id)):
+            with contextlib.suppress(SnapshotLost):  # the shard meets it again
+                await holder.note_table(table)
         plans = await plan_shards(db, table, whole if is_small or is_serial else request)
         snapshot = replace(snapshot, version=_pick_version(self._versions, table))
         return assign_snapshot(context, plans, snapshot, pinned=is_serial and bool(snapshot.id))

@@ -379,6 +379,15 @@ class Database(abc.ABC):
         """Surround each statement that reads a table in the transaction of `begin_snapshot`. Raises SnapshotLost."""
         return contextlib.nullcontext()
 
+    @property
+    def keeps_snapshot_locks(self) -> bool:
+        """Whether a table stays locked against changes of its definition after `guard_snapshot_page`."""
+        return False
+
+    async def is_lock_awaited(self, sources: Sequence[str]) -> bool:
+        """Check whether a session waits for an exclusive lock on these relations. `sources`: the SQL after FROM."""
+        raise NotImplementedError
+
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
         """Read texts that are certain to change when rows change, for one table or for all tables of the schema.
 

@@ -486,6 +486,20 @@ class Mysql(ServerDatabase):
             if self._is_open() and not self._interrupted:
                 await self._release_page_locks()
 
+    @property
+    def keeps_snapshot_locks(self) -> bool:
+        return self._mariadb
+
+    async def is_lock_awaited(self, sources: Sequence[str]) -> bool:
+        """A new reader has to queue behind such a session. Unlike the process list, this needs no privilege."""
+        reads = " UNION ALL ".join(f"(SELECT 1 FROM {source} LIMIT 0)" for source in sources)
+        try:
+            async with self.transaction(read_only=True):
+                await self.fetch_rows(f"SET STATEMENT lock_wait_timeout = 0 FOR {reads}")
+        except Retryable as error:
+            return error.code == "busy"
+        return False
+
     async def _release_page_locks(self) -> None:
         try:
             await self.execute("ROLLBACK TO SAVEPOINT collect_page")
@@ -496,7 +510,10 @@ class Mysql(ServerDatabase):
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
         """Only MyISAM has a reliable time of the last change. It is in seconds, so a recent one proves nothing."""
         if not (self._mariadb or self._is_mysql_5):
-            await self.execute("SET information_schema_stats_expiry = 0")
+            try:
+                await self.execute("SET information_schema_stats_expiry = 0")
+            except Permanent:  # not every compatible server has it
+                return {}
         settled = " AND engine = 'MyISAM' AND update_time < now() - INTERVAL 1 SECOND"
         statement = _TABLES.format(columns="table_name, concat(update_time)") + settled
         rows = await (self.fetch_rows(statement + _NAMED, schema, name) if name else self.fetch_rows(statement, schema))

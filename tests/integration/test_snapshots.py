@@ -186,7 +186,7 @@ async def test_a_run_reads_one_snapshot_or_says_so(server: str, request: pytest.
             session.run(
                 f"ALTER TABLE checking {'ALTER balance TYPE' if server == 'postgresql' else 'MODIFY balance'} bigint"
             )
-            check_warning(await bank.finish("rewritten"), "checking was truncated")
+            check_warning(await bank.finish("rewritten"), "gave way" if server == "mariadb" else "was truncated")
             assert len(bank.read_copy("rewritten")) == ROWS
 
 

@@ -187,7 +187,8 @@ class Leasing:
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
         if shard.plan.pinned and (planner := NodeId(shard.plan.affinity or "")) in self.list_eligible_nodes(task.needs):
             credit = self._get_credit(planner)
-            return planner if (credit.short if task.is_short else credit.long) > 0 else None
+            free = credit.short if task.is_short else credit.long
+            return planner if free > 0 else None
         speeds = task.get_node_speeds(shard)
         if task.is_short:
             return self._pick_short_job_node(task.needs, speeds)
