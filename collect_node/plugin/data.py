@@ -190,7 +190,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
         snapshot: A JSON value that tells the source which snapshot the shard reads. See `PluginContext.is_run_reading`.
         pinned: The shard runs in the process that made the plan, while that process keeps asking `is_run_reading`.
         restarts: The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
-            starts it again. Until all shards have ended, none of the run's streams is published.
+            starts it again. Its streams are therefore published as late as possible.
 
     """
 

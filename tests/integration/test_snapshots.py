@@ -16,7 +16,12 @@ import pymongo
 import pytest
 
 from collect_node import AsyncClient
+from collect_node.plugin.testing import make_context
 from collect_node.schema.tasks import Task
+from plugins.snapshots import SnapshotLost
+from plugins.sql.connection import connect_database
+from plugins.sql.postgresql_snapshot import ImportedSnapshot, export_snapshot
+from plugins.sql.source import SqlSourceOptions
 from tests.plugins.databases import ScratchDatabase, Session, connect_session
 from tests.scenarios.mesh import Mesh, Node, fetch_task, list_executors, set_rate, wait_for_end, wait_until
 from tests.servers import run_mongodb
@@ -41,11 +46,14 @@ class Bank:
         await self.client.submit_task(spec)
 
     async def start_slowly(self, name: str, sink: Any = None, shards: int = 6, **source: Any) -> None:
+        await self.submit(name, {"shards": shards, "rate": SLOW_RATE}, sink, **source)
+        await self.wait_until_reading(name)
+
+    async def wait_until_reading(self, name: str) -> None:
         async def is_reading() -> bool:
             run = (await fetch_task(self.node, name)).run
             return run is not None and run.records.read > 0
 
-        await self.submit(name, {"shards": shards, "rate": SLOW_RATE}, sink, **source)
         await wait_until(is_reading, f"{name} reads")
 
     async def finish(self, name: str) -> Task:
@@ -294,3 +302,64 @@ async def test_mongodb_reads_at_one_cluster_time(standalone: bool, tmp_path: Pat
                 await bank.pause_until("old", lambda: True)
                 check_warning(await bank.finish("old"), "minSnapshotHistoryWindowInSeconds")
                 assert len(bank.read_copy("old")) == 2 * ROWS
+
+
+PARTITIONED = """
+CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id);
+CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (10);
+CREATE TABLE high PARTITION OF t FOR VALUES FROM (10) TO (20);
+CREATE TABLE other (id int PRIMARY KEY);
+CREATE VIEW v AS SELECT * FROM t"""
+
+
+@pytest.mark.parametrize(
+    ("change", "is_lost"),
+    [
+        ("INSERT INTO t VALUES (1); CREATE INDEX ON t (id); ALTER TABLE t ADD name text DEFAULT 'x'", False),
+        ("CREATE TABLE new PARTITION OF t FOR VALUES FROM (20) TO (30); TRUNCATE other", False),
+        ("TRUNCATE high", True),
+        ("DROP TABLE high", True),
+        ("ALTER TABLE t DETACH PARTITION high", True),
+        ("ALTER TABLE t ATTACH PARTITION other FOR VALUES FROM (20) TO (30)", True),
+        ("DROP VIEW v; ALTER TABLE other RENAME TO v", True),
+        ("DROP VIEW v; CREATE TABLE v AS SELECT 1 AS id", True),
+    ],
+)
+async def test_postgresql_notices_what_a_snapshot_does_not_cover(postgresql: str, change: str, is_lost: bool) -> None:
+    base = ScratchDatabase(postgresql)
+    base.run(*PARTITIONED.split(";"))
+    context = make_context(SqlSourceOptions(url=base.url, table="v"))
+    holder, reader = await connect_database(context), await connect_database(context)
+    try:
+        await holder.begin_snapshot()
+        await export_snapshot(context, holder, "id", "")
+        base.run(*change.split(";"))
+        await (snapshot := ImportedSnapshot(reader, "id", "v")).find_holders()
+        with pytest.raises(SnapshotLost, match="truncated") if is_lost else contextlib.nullcontext():
+            async with snapshot.guard_page():
+                assert not await reader.fetch_rows("SELECT * FROM v")
+    finally:
+        await holder.close()
+        await reader.close()
+
+
+async def test_an_incremental_task_restarts_with_all_its_streams(postgresql: str, tmp_path: Path) -> None:
+    """The stream with a cursor is stored once, and a table is published after the one that it refers to."""
+    target = ScratchDatabase(postgresql)
+    target.run(
+        "CREATE TABLE savings (id int PRIMARY KEY, balance int)",
+        "CREATE TABLE checking (id int PRIMARY KEY, balance int)",
+        "CREATE TABLE a_log (at int, id int REFERENCES savings)",
+    )
+    with open_accounts(postgresql) as (session, source), connect_session(session.url) as writer:
+        session.run("CREATE TABLE a_log AS SELECT n AS at, n AS id FROM generate_series(1, 50) AS n")
+        async with open_bank(tmp_path, source | {"snapshot": "require"}) as bank:
+            with transfer_money(writer.run):
+                sink = {"plugin": "sql", "url": target.url, "table": "{stream}", "mode": "append"}
+                spec = {"name": "mixed", "mode": "incremental", "incremental": {"field": "at"}, "sink": sink}
+                await bank.client.submit_task(spec | {"source": bank.source, "limits": {"rate": SLOW_RATE}})
+                await bank.wait_until_reading("mixed")
+                await bank.pause_until("mixed", lambda: not list_snapshots(session))
+                task = await bank.finish("mixed")
+            bank.check_snapshot(task, rows=[row for table in TABLES for row in target.read_table(table)])
+            assert len(target.read_table("a_log")) == 50

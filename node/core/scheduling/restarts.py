@@ -1,8 +1,8 @@
 """Starts a run again that has lost a snapshot which it requires.
 
-The run ends as cancelled, before anything of it is published, and its fact asks for a successor. That is an ordinary
-new run, so the sinks discard what the first one has staged. Its id follows from the id of the first one: it sorts
-directly after it, and has the same last part, so a client that waits for the run also waits for the successor.
+The run ends as cancelled, and its fact asks for a successor. That is an ordinary new run, so the sinks discard what the
+first one has staged. Its id follows from the id of the first one: it sorts directly after it, and has the same last
+part, so a client that waits for the run also waits for the successor.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,9 +29,11 @@ def _split_run_id(run: str) -> tuple[str, int]:
 
 
 def should_restart_run(run: LiveRun) -> bool:
-    """Check whether a run that has failed starts again."""
+    """Check whether a run that has failed starts again. It must not if a sink would append a table twice."""
     is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in run.list_failed_shards())
-    return is_lost and not run.published and _split_run_id(run.name)[1] < MAX_RESTARTS
+    published = run.stream_runs.list_published_streams() if is_lost and run.stream_runs else ()
+    appended = any(stream.mode == "full" and sink.mode == "append" for stream in published for sink in stream.sinks)
+    return is_lost and not appended and _split_run_id(run.name)[1] < MAX_RESTARTS
 
 
 def find_successor(facts: TaskFacts, run: str) -> str:

@@ -394,7 +394,7 @@ class ResultRecorder:
 
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
         """End the run. If it has published everything and the task has steps, begin those instead."""
-        restarts = state == "failed" and should_restart_run(run)
+        restarts = state in ("failed", "partial") and bool(error) and should_restart_run(run)
         state = "cancelled" if restarts else state
         if run.loaded is None:
             self._finish_load(task, run, state)

@@ -7,7 +7,8 @@ If the sinks have foreign keys, a stream is read only after the streams that it 
 Rows can only be deleted in the opposite order. So if a sink refuses to publish a stream that others refer to, it is
 published once more after them.
 
-A run that may start again (see `restarts`) publishes no stream until all have been read.
+A run that may start again (see `restarts`) publishes a stream only when all have been read, unless another stream
+refers to it and so cannot be read before.
 """
 
 import functools
@@ -79,29 +80,26 @@ class RunStreams:
         names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
         blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
-        failed = self._shards.list_shards_in_states("failed") if self._may_restart else ()
-        is_lost = any(shard.code == SNAPSHOT_LOST for shard in failed)
-        is_held = bool(blocker or is_lost or (self._may_restart and self._reading))
-        self._release_waiting_streams(publishes=not is_held)
-        if is_held:
-            state, error = ("cancelled", "") if is_lost else ("failed", blocker)
+        if self._may_restart and any(at.code == SNAPSHOT_LOST for at in self._shards.list_shards_in_states("failed")):
+            while self._ready:
+                closed.append(_close_shard(self._ready.popleft(), "cancelled", ""))
+        self._release_waiting_streams(publishes=not blocker)
+        if blocker:
             while self._ready and not self._reading:
-                closed.append(_close_shard(self._ready.popleft(), state, error))
+                closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
             return closed
         self._publishing = [shard for shard in self._publishing if shard.state in OPEN_STATES]
-        publishable = itertools.filterfalse(self._awaits_parent, self._ready)
-        for shard in [*itertools.islice(publishable, MAX_PUBLISHING - len(self._publishing))]:
+        for shard in [*itertools.islice(self._iter_publishable(), MAX_PUBLISHING - len(self._publishing))]:
             self._ready.remove(shard)
             self._publishing.append(shard)
             self._shards.lease_next(shard)
         return closed
 
-    def _awaits_parent(self, publish: LiveShard) -> bool:
-        """Check whether a stream that was read early must wait until a stream that it refers to is published."""
-        parents = self.plans[split_shard_key(publish.key)[0]].after if self._may_restart else ()
-        return any(
-            self._shards[make_publish_key(name)].state in OPEN_STATES and name not in self._deferred for name in parents
-        )
+    def _iter_publishable(self) -> Iterator[LiveShard]:
+        if not (self._may_restart and self._reading):
+            return iter(self._ready)
+        awaited = {name for parents in self._held.values() for name in parents}
+        return (shard for shard in self._ready if split_shard_key(shard.key)[0] in awaited)
 
     def _finish_reading(self, name: str) -> Iterator[LiveShard]:
         """Queue the stream for publishing if its shards have ended. Yields its publishing shard if that cannot run."""
