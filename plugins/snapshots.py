@@ -50,8 +50,9 @@ class ShardSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def wants_snapshot(context: PluginContext, request: CollectRequest) -> bool:
-    """Check whether a plan should take a snapshot. A preview needs none."""
-    return request.mode == "full" and context.options.snapshot != "off" and context.is_run_reading is not None
+    """Check whether a plan should take a snapshot. A preview or a comparison needs none."""
+    is_full_run = request.mode == "full" and "full_streams" in request.hints
+    return is_full_run and context.options.snapshot != "off" and context.is_run_reading is not None
 
 
 def assign_snapshot(

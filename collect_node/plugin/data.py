@@ -214,7 +214,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         ranges: The parts of `range` that are still missing. Plan shards only for these.
         since: Set in mode "incremental".
         hints: "shards": the desired number of shards. "record_bytes": the mean record size in past runs.
-            "full_streams": how many of several streams the run copies in full.
+            "full_streams": set for the plan of a run: how many streams it copies in full; 1 if it has only one.
         source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
             empty, an empty `ranges` means that no part is missing.
         replaced_positions: Set for the plan of a full run without `source_state`: shard key -> final position in the

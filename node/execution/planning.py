@@ -73,7 +73,7 @@ class RunPlanner:
         self.published: dict[str, Any] = {}
         """More fields for the report, if the run was small enough to be published at once."""
         self._warnings: list[str] = []
-        self._hints = plugins.job.hints
+        self._hints = {**plugins.job.hints, "full_streams": 1}
         self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
         """(index of a sink, place) -> the stream that it writes there, and the places that its records refer to."""
 

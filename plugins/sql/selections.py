@@ -45,6 +45,8 @@ async def read_selection(
     is_whole = selection.above is None and selection.up_to is None
     ordered = table.adapt_order(irregular=await has_irregular_key(db, table), index_order=is_whole)
     context = replace(context, shard=ShardPlan(key="0", start=selection.above, end=selection.up_to))
-    async with contextlib.aclosing(BatchReader(db, ordered, empty.stream, empty.schema).read_batches(context)) as batches:
+    async with contextlib.aclosing(
+        BatchReader(db, ordered, empty.stream, empty.schema).read_batches(context)
+    ) as batches:
         async for batch in batches:
             yield batch

@@ -198,7 +198,7 @@ class SqlSource(Source[SqlSourceOptions]):
         db = await self._ensure_connected()
         if wants_snapshot(self.context, request):
             self._snapshots = self._snapshots or consistency.SnapshotPlanner(self.context, db)
-            return await self._snapshots.plan_table(table, request, request.hints.get("full_streams", tables))
+            return await self._snapshots.plan_table(table, request, max(tables, request.hints["full_streams"]))
         if bound is None or request.since is None:
             return await plan_shards(db, table, request)
         last = msgspec.convert(request.source_state.get(table.name, ()), BoundaryState)
