@@ -191,7 +191,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
 
 
 _TYPES = {"integer": "BIGINT", "text": "LONGTEXT", "timestamp": "DATETIME(6)"}
-_MARIADB_TYPES = ("uuid", "inet4", "inet6")
+_MARIADB_TYPES = ("uuid", "inet4", "inet6", "year(2)")
 _STRICT_MODE = """
 sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
                   'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES')"""
@@ -324,6 +324,8 @@ class Mysql(ServerDatabase):
             kind, convert = "int8", lambda number: bool(number) if number in (0, 1) else number
         elif own == "json":
             convert = JsonText
+        elif own == "decimal" and convert is None and "zerofill" in column.declaration:
+            convert = _strip_zerofill
         is_large = column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000)
         return msgspec.structs.replace(column, to_json=convert, driver_kind=kind, is_large=is_large)
 
@@ -880,8 +882,10 @@ def _format_utc_time(text: str) -> str:
 
 def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
     value_type, native = mysql_types.from_native_type(declaration), (mysql_types.SYSTEM, declaration)
-    if column.kind == "binary":  # also an ENUM or a SET of bytes
+    if column.kind == "binary":
         value_type = Type("binary")
+        if column.key_type in ("enum", "set"):  # the catalogue cannot show all members that are bytes
+            native = mysql_types.SYSTEM, "blob"
     column = msgspec.structs.replace(column, value_type=value_type, native=native, fallback=None, **changes)
     if declaration == "tinyint(1)":
         number = msgspec.structs.replace(column.field, type=Type("int8"), native=(mysql_types.SYSTEM, "tinyint"))
@@ -927,6 +931,10 @@ def _get_error_number(error: BaseException | None) -> int:
 
     number = error.args[0] if isinstance(error, MySQLError) and error.args else 0
     return number if isinstance(number, int) else 0
+
+
+def _strip_zerofill(text: str) -> str:
+    return format(Decimal(text), "f")
 
 
 def _bind_number(number: float) -> tuple[str, Any]:

@@ -1,6 +1,7 @@
 """Generates columns of every type of MySQL and MariaDB, and SQL expressions for their values."""
 
 import json
+import os
 import random
 import struct
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from typing import Any
 
 Generator = Callable[[random.Random], str]
 
+SEED = int(os.environ.get("BINLOG_SEED", "1"))
 LETTERS = "aZ0 '\"\\\n\t\0\x01\x1a\x7f\x81%,€éßЖαאا中文漢字かナｱ한¥‾～―ḿ\ue7c7\u2028😀𠀀"  # noqa: RUF001 -- unusual on purpose
 _TYPED_JSON = (
     "JSON_OBJECT('d', CAST({} AS DECIMAL(40,12)), 'e', -0.5, 'z', 0.00)",
@@ -47,7 +49,7 @@ def _generate_float(rng: random.Random) -> float:
 
 
 def _generate_date(rng: random.Random, low: int = 0, high: int = 9999) -> str:
-    return f"{rng.choice((low, high, rng.randint(low, high))):04}-{rng.randint(0, 12):02}-{rng.randint(0, 31):02}"
+    return f"{rng.choice((low, high, rng.randint(low, high))):04}-{rng.randint(0, 12):02}-{rng.randint(0, 28):02}"
 
 
 def _generate_time(rng: random.Random, hours: int = 23) -> str:
@@ -77,7 +79,7 @@ def _list_numbers() -> dict[str, Generator]:
         "year": lambda rng: rng.choice(("0", "1901", "2155", "2024")),
         "decimal(20,3) zerofill": lambda rng: _generate_decimal(rng, 20, 3)[1:],
         "decimal(20,20) zerofill": lambda rng: _generate_decimal(rng, 20, 20)[1:],
-        **dict.fromkeys(("float", "double", "float(9,3)", "double(20,4)"), lambda rng: f"{_generate_float(rng):.17e}"),
+        **dict.fromkeys(("float", "double", "float(9,3) COMMENT 'invalid at its limits'", "double(20,4)"), lambda rng: f"{_generate_float(rng):.17e}"),
     }
     for name, bits in {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}.items():
         types[name] = lambda rng, bits=bits: _generate_integer(rng, -(2 ** (bits - 1)), 2 ** (bits - 1) - 1)
@@ -91,6 +93,7 @@ def _list_numbers() -> dict[str, Generator]:
 
 def _list_times() -> dict[str, Generator]:
     types: dict[str, Generator] = {"date": lambda rng: rng.choice(("0", *[f"'{_generate_date(rng)}'"] * 5))}
+    types["datetime COMMENT 'invalid'"] = lambda _: "'2023-02-31'"
     for digits in range(7):
         types[f"time({digits})"] = lambda rng: f"'{rng.choice(('', '-'))}{_generate_time(rng, rng.choice((23, 838)))}'"
         types[f"datetime({digits})"] = lambda rng: f"'{_generate_date(rng)} {_generate_time(rng)}'"
@@ -100,9 +103,10 @@ def _list_times() -> dict[str, Generator]:
 
 def _list_strings() -> dict[str, Generator]:
     types: dict[str, Callable[..., str]] = {
-        f"enum({_MEMBERS})": lambda rng: str(rng.randint(0, 6)),
+        f"enum({_MEMBERS})": lambda rng: str(rng.randint(1, 6)),
         f"set({_MEMBERS}) CHARACTER SET latin1": lambda rng: str(rng.randrange(64)),
-        "enum('a','é') CHARACTER SET utf16": lambda rng: str(rng.randint(0, 2)),
+        "enum('a','é') CHARACTER SET utf16": lambda rng: str(rng.randint(1, 2)),
+        "enum('a') COMMENT 'invalid'": lambda rng: str(rng.randint(0, 1)),
         "set('a','b') CHARACTER SET binary": lambda rng: str(rng.randrange(4)),
         f"enum({','.join(f'{str(number)!r}' for number in range(300))})": lambda rng: str(rng.randint(1, 300)),
         f"set({','.join(f'{str(number)!r}' for number in range(64))})": lambda rng: str(rng.randrange(2**63)),
@@ -124,7 +128,7 @@ def list_types(*, is_mariadb: bool) -> dict[str, Generator]:
     types = _list_numbers() | _list_times() | _list_strings()
     if not is_mariadb:
         return types | {
-            "json COMMENT 'typed'": lambda rng: rng.choice(_TYPED_JSON).format(_generate_decimal(rng, 30, 9))
+            "json COMMENT 'invalid as text'": lambda rng: rng.choice(_TYPED_JSON).format(_generate_decimal(rng, 30, 9))
         }
 
     def generate_address(rng: random.Random) -> str:

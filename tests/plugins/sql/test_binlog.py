@@ -20,9 +20,8 @@ from plugins.sql.database import Column
 from plugins.sql.mysql import Mysql
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.sql.binlog_data import list_types
+from tests.plugins.sql.binlog_data import SEED, list_types
 
-SEED = int(os.environ.get("BINLOG_SEED", "1"))
 pytestmark = pytest.mark.slow
 
 
