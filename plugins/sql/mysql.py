@@ -760,6 +760,19 @@ class Mysql(ServerDatabase):
             _refuse_long_numbers(values)
         return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
 
+    def _match_value(self, column: Column, value: Any) -> SqlCondition:
+        """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
+        if value is not None and column.kind in ("text", "json"):
+            stored = f"CAST({PLACEHOLDER} AS JSON)" if column.kind == "json" and not self._mariadb else PLACEHOLDER
+            trims = "rtrim({})" if column.declaration.startswith("char") else "{}"
+            left, right = (self.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
+            return SqlCondition(f"{left} = {right}", (value,))
+        if column.key_type == "bit" and isinstance(value, bytes):
+            value = int.from_bytes(value)
+        elif column.kind == "number" and isinstance(value, float):
+            value = self.bind_value(column, value)[1]
+        return super()._match_value(column, value)
+
     def is_verbatim(self, column: Field, field: Field | None) -> bool:
         """A boolean of MySQL is a `tinyint(1)`, which also holds other small numbers."""
         is_flag = column.native == (mysql_types.SYSTEM, "tinyint(1)")

@@ -29,7 +29,7 @@ from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import CatalogChange, Change, Commit, Event, TableInfo, TablePage, Truncate
 from plugins.sql import mysql_server
 from plugins.sql.binlog_events import Rows, TableMap
-from plugins.sql.binlog_rows import TableMismatch
+from plugins.sql.binlog_rows import TableMismatch, read_layout
 from plugins.sql.binlog_stream import BinlogStream
 from plugins.sql.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.connection import connect_database
@@ -244,6 +244,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         except TableMismatch as error:
             async with self.borrow_connection() as db:
                 await catalog.refresh_table(db, key)
+                if (known := catalog.definitions.get(key)) and known.layout:  # it may find more members of an ENUM now
+                    catalog.definitions[key] = known._replace(layout=await read_layout(db, *key))
                 if name is not None:
                     await catalog.discard_events(db, name, str(error))
             events.append(CatalogChange())

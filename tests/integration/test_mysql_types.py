@@ -21,7 +21,7 @@ from tests.plugins.sql.binlog_data import SEED, Generator
 from tests.scenarios.mesh import Mesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-ROUTES = [("mariadb", "postgresql"), ("mysql8", "sqlite")]
+ROUTES = [("mariadb", "postgresql"), ("mysql8", "mariadb")]
 if os.environ.get("BINLOG_ALL_ROUTES"):
     ROUTES = [*itertools.product(("mariadb", "mysql8"), ("postgresql", "mariadb", "mysql8", "sqlite"))]
 KEYS = ("bigint unsigned", "decimal(27,13)", "float", "bit(9)", "year", "time(3)", "binary(20)", "char(5)")
@@ -94,6 +94,8 @@ async def test_a_mirror_is_the_same_after_the_log_and_after_a_load(
             await run_task(client)
             for statement in generate_changes(types, random.Random(SEED)):
                 session.run(statement)
+            await run_task(client)
+            session.run("UPDATE keyless SET id = id + 100 WHERE id > 0")  # the mirror must find each row by its values
             for table in keys:
                 session.run(f"CREATE TABLE {table}_loaded LIKE {table}")
                 session.run(f"INSERT IGNORE INTO {table}_loaded SELECT * FROM {table}")

@@ -79,7 +79,10 @@ def _list_numbers() -> dict[str, Generator]:
         "year": lambda rng: rng.choice(("0", "1901", "2155", "2024")),
         "decimal(20,3) zerofill": lambda rng: _generate_decimal(rng, 20, 3)[1:],
         "decimal(20,20) zerofill": lambda rng: _generate_decimal(rng, 20, 20)[1:],
-        **dict.fromkeys(("float", "double", "float(9,3) COMMENT 'invalid at its limits'", "double(20,4)"), lambda rng: f"{_generate_float(rng):.17e}"),
+        **dict.fromkeys(
+            ("float", "double", "float(9,3) COMMENT 'invalid at its limits'", "double(20,4)"),
+            lambda rng: f"{_generate_float(rng):.17e}",
+        ),
     }
     for name, bits in {"tinyint": 8, "smallint": 16, "mediumint": 24, "int": 32, "bigint": 64}.items():
         types[name] = lambda rng, bits=bits: _generate_integer(rng, -(2 ** (bits - 1)), 2 ** (bits - 1) - 1)
