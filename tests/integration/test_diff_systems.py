@@ -1,7 +1,10 @@
 """`collect diff` for the mirrors of MariaDB and MongoDB. The differences are planted with the systems' own drivers."""
 
 import contextlib
+import os
 import sqlite3
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,24 @@ from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+def change_file(folder: Path, name: str, script: str) -> None:
+    with contextlib.closing(sqlite3.connect(next(folder.rglob(f"{name}.db")))) as copy:
+        copy.executescript(script)
+
+
+def test_a_copy_is_compared_without_a_node(tmp_path: Path) -> None:
+    def run_command(*words: str) -> int:
+        command = [str(Path(sys.executable).with_name("collect")), *words, "shop.db", "copy.db"]
+        environment = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state")}
+        return subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode  # noqa: S603 -- our own
+
+    (tmp_path / "shop.db").touch()
+    change_file(tmp_path, "shop", "CREATE TABLE t (id integer PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')")
+    assert run_command("copy") == 0
+    change_file(tmp_path, "copy", "UPDATE t SET v = 'b'")
+    assert [run_command("diff"), run_command("diff", "--repair"), run_command("diff")] == [1, 0, 0]
 
 
 async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: str, tmp_path: Path) -> None:
@@ -32,8 +53,7 @@ async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: st
             await client.run(
                 {"name": name, "mode": "incremental", "source": {**source, "idle_timeout": 0.1}, "sink": sink}
             )
-            with contextlib.closing(sqlite3.connect(next(tmp_path.rglob(f"{name}.db")))) as copy:
-                copy.executescript(f"DELETE FROM t WHERE {key} = 1; UPDATE t SET v = 'x' WHERE {key} = 3")
+            change_file(tmp_path, name, f"DELETE FROM t WHERE {key} = 1; UPDATE t SET v = 'x' WHERE {key} = 3")
             result = await client.diff(name, repair=True)
             assert result.state == "repaired", result
             assert list_rows(result) == {("t", "missing", 1), ("t", "changed", 3, "v")}
