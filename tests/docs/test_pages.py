@@ -183,6 +183,8 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
             value = [step if "sql" in step else {"program": "dbt"} | step]
             if "sink" in step:
                 task["sinks"] = {step["sink"]: task.pop("sink")}
+        if key == "diff":
+            value = {"schedule": "every 1d"} | value
         if (mode := value if key == "mode" else key) in MODES:
             task |= {"mode": mode, mode: MODES[mode]}
             del task["schedule"]

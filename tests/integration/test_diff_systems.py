@@ -27,7 +27,7 @@ def test_a_copy_is_compared_without_a_node(tmp_path: Path) -> None:
     def run_command(*words: str) -> int:
         command = [str(Path(sys.executable).with_name("collect")), *words, "shop.db", "copy.db"]
         environment = os.environ | {"XDG_STATE_HOME": str(tmp_path / "state")}
-        return subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode  # noqa: S603 -- our own
+        return subprocess.run(command, cwd=tmp_path, env=environment, check=False).returncode
 
     (tmp_path / "shop.db").touch()
     change_file(tmp_path, "shop", "CREATE TABLE t (id integer PRIMARY KEY, v text); INSERT INTO t VALUES (1, 'a')")
