@@ -17,6 +17,7 @@ from collect_node.plugin.values import to_json_value
 from node.execution.change_rules import holds_mirror
 from node.execution.dead_letters import DeadLetters
 from node.execution.plugins import JobPlugins
+from node.execution.records import list_first_records
 from node.execution.transforms import ShardTransforms
 from node.spec import streams
 from state.facts import Fields
@@ -36,6 +37,7 @@ class ChangeTransforms(ShardTransforms):
         super().__init__(plugins)
         self._mirrors = holds_mirror(plugins.spec, plugins.registry)
         self._tables: dict[str, tuple[JobPlugins, ShardTransforms]] = {}
+        self._checked: set[str] = set()
         self.needed = bool(self.needed or plugins.spec.streams or any(table.get("key") for table in plugins.spec.sink))
 
     async def open(self) -> None:
@@ -58,7 +60,8 @@ class ChangeTransforms(ShardTransforms):
             await self._tables[batch.stream][1].open()
         plugins, transforms = self._tables[batch.stream]
         if not self._mirrors:
-            return transforms.apply(batch, letters)
+            await self._warn_about_lost_field(batch, result := transforms.apply(batch, letters))
+            return result
         traced = _trace_key(plugins, batch)
         if not transforms.needed or _is_page(batch):
             result = transforms.apply(batch, letters)
@@ -69,6 +72,18 @@ class ChangeTransforms(ShardTransforms):
             _drop_previous_keys(result.records, key)
         fields = tuple(replace(field, nullable=field.name not in key) for field in result.schema.fields)
         return replace(result, schema=Schema(fields, key), change=batch.change)
+
+    async def _warn_about_lost_field(self, given: Batch, result: Batch) -> None:
+        """Raise one alert for each table whose transforms remove `_change`. They may rename it."""
+        if given.stream in self._checked or self._plugins.job.legacy or not result.records:
+            return
+        self._checked.add(given.stream)
+        [first] = list_first_records(result.records, 1)
+        if CHANGE not in first and not any(value in ("read", "insert", "update", "delete") for value in first.values()):
+            await self._plugins.raise_alert(
+                f"table {given.stream}: a transform removes the field {CHANGE}, so a deleted row looks like any other "
+                f"in the history; keep {CHANGE} and {SEQUENCE}"
+            )
 
 
 def _has_rows(batch: Batch) -> bool:

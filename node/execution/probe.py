@@ -5,16 +5,20 @@ import contextlib
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, PluginContext, Source
+from collect_node.plugin import CollectError, Permanent, PluginContext, Source
+from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.plugins import JobPlugins
+from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table
 
 PROBE_TIMEOUT = 15.0
 """Seconds. The answer must come before a client gives up."""
+CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
 TEST, LIST = "test-connection", "list-streams"
 """The `shard` in the key of a job of the kind "try" that probes a connection."""
@@ -46,8 +50,23 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
         if not limit.expired():
             raise
         raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
-    note = f"only the first {MAX_STREAMS:,} are listed" if lists and len(streams) > MAX_STREAMS else ""
-    return ConnectionTest(streams=streams[:MAX_STREAMS] if lists else [], note=note)
+    note = f"only the first {MAX_STREAMS:,} are listed" if len(streams) > MAX_STREAMS else ""
+    if lists:
+        return ConnectionTest(streams=streams[:MAX_STREAMS], note=note)
+    return ConnectionTest(note=await _describe_change_capture(plugins))
+
+
+async def _describe_change_capture(plugins: JobPlugins) -> str:
+    """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
+    if plugin := choose_change_source(plugins.spec.source):
+        spec = replace(plugins.spec, source={**plugins.spec.source, "plugin": plugin})
+        with contextlib.suppress(CollectError, TimeoutError):
+            async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
+                source = await plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))).create_source()
+                stack.push_async_callback(source.shutdown)
+                await source.preview_changes(ChangeContext())
+                return f"its changes can be followed with {plugin}"
+    return ""
 
 
 async def _list_streams(source: Source[Any], context: PluginContext, *, is_queue: bool) -> list[ConnectionStream]:

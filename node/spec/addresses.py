@@ -4,6 +4,7 @@ The scheme of a URL chooses the plugin. For files, on disk or elsewhere, the suf
 """
 
 import re
+from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -114,3 +115,10 @@ def _build_format_error(suffix: str, given: str, formats: tuple[str, ...], hint:
     problem = f"the suffix {suffix} is not known" if suffix else "it has no suffix that tells its format"
     known = ", ".join(name for name, chosen in SUFFIXES.items() if chosen in formats)
     return InvalidAddress(f"{problem}; use one of {known}, or {hint or 'name the format with --source-format'}")
+
+
+def choose_change_source(source: Mapping[str, Any]) -> str:
+    """Return the plugin that follows the log of the database that a source reads; "" if there is none."""
+    scheme = str(source.get("url")).partition(":")[0] if source["plugin"] == "sql" else source["plugin"]
+    system = {"postgres": "postgresql", "mariadb": "mysql"}.get(scheme, scheme)
+    return f"{system}-changes" if system in ("postgresql", "mysql", "mongodb") else ""

@@ -31,11 +31,6 @@ TABLE_OPTIONS = {
     "mongodb": "collection", "mongodb-changes": "collection",
 }  # fmt: skip
 """Plugin -> its option that names a table."""
-CHANGE_SOURCES = {
-    "postgres": "postgresql-changes", "postgresql": "postgresql-changes",
-    "mysql": "mysql-changes", "mariadb": "mysql-changes",
-}  # fmt: skip
-"""The scheme of an SQL database -> the source that follows its log."""
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines")
 
 
@@ -133,18 +128,11 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     return draft
 
 
-def _choose_change_source(source: Table) -> str:
-    """Return the plugin that follows the log of a source; "" if there is none."""
-    if source["plugin"] == "mongodb":
-        return "mongodb-changes"
-    return CHANGE_SOURCES.get(urlsplit(source.get("url", "")).scheme, "") if source["plugin"] == "sql" else ""
-
-
 def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> None:
     """Raise UsageError unless `--follow` can keep the sink at this address up to date."""
     if not arguments.follow:
         raise UsageError("--keep-slot needs --follow")
-    if not _choose_change_source(task["source"]):
+    if not addresses.choose_change_source(task["source"]):
         raise UsageError(
             "--follow needs PostgreSQL, MySQL, MariaDB or MongoDB as the source; for other sources, repeat a copy with "
             "--incremental"
@@ -166,7 +154,7 @@ def _follow_source(task: Table, registry: Registry, *, keep_slot: bool) -> None:
         source.pop("exclude", None)
         if tables := [name for name, rule in task.pop("streams", {}).items() if not rule["skip"]]:
             source["tables"] = tables
-    source |= {"plugin": _choose_change_source(source), "idle_timeout": "never"}
+    source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
     if source["plugin"] == "postgresql-changes":
         source["temporary_slot"] = not keep_slot
     if registry.get_sink(sink["plugin"]).mirrors_changes:

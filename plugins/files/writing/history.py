@@ -53,6 +53,7 @@ MAX_BUSY_TABLES = 8
 """Tables that commit or publish at the same time."""
 _OPTIONAL_FIELDS = (Field(UNCHANGED, types.parse_type("list<text>")), Field(PREVIOUS_KEY, types.JSON))
 """Few records have them. They are declared anyway, so that all files of a table have the same columns."""
+_GONE = "its folder is gone"
 Result = TypeVar("Result")
 
 
@@ -125,10 +126,11 @@ def write_journal(store: FileStore, journal: Journal) -> bool:
     return current == name
 
 
-def discard_lost_segments(store: FileStore, *, before: str) -> None:
+def discard_lost_segments(store: FileStore, *, published: str) -> None:
     """Remove the segments that were never committed. The next publish then removes their hidden files."""
     for folder in list_run_folders(store):
-        if "changes-" < (name := folder.rpartition("/")[2]) < before:
+        name = folder.rpartition("/")[2]
+        if name.startswith("changes-") and name.rpartition("-")[0] <= published.rpartition("-")[0]:
             remove_stray_folder(store, name)
 
 
@@ -182,14 +184,24 @@ class FileHistory(Sink[Any]):
         self._segment = self._segment or f"changes-{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
         context, shards = self._context, self._shards.setdefault(table, [])
         shards.append(SegmentShard(sink := await self._create_sink(table), fields.union(*(at.fields for at in shards))))
-        if not self._is_shared and self._journal.tables.get(table) != context.generation:
-            history = await sink.read_history(context.task)
-            if history.run and history.generation >= context.generation:
-                if await self._root.use_store(read_journal) != self._journal:
-                    raise PositionMoved(None)
-                remedy = "move that folder away, or choose another path"
-                raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
+        if len(shards) == 1:
+            await self._check_folder(table, sink)
         await sink.open(replace(context, run=self._segment, shard=_name_shard(len(shards) - 1), replaces=False))
+
+    async def _check_folder(self, table: str, sink: FolderSink[Any]) -> None:
+        """Raise Permanent if the folder of a table has lost its history, or has records that are not part of it."""
+        context, history = self._context, await sink.read_history(self._context.task)
+        is_known = self._journal.tables.get(table) == context.generation
+        has_records = bool(history.run) and history.generation >= context.generation
+        if is_known == has_records or (context.consumed if is_known else self._is_shared):
+            return
+        if await self._root.use_store(read_journal) != self._journal:
+            raise PositionMoved(None)
+        if is_known:
+            remedy = f"restore it, or run `{sink.context.refresh_command}`"
+            raise Permanent(f"{sink.options.path} no longer has the earlier changes; {remedy}", code="sink-behind")
+        remedy = "move that folder away, or choose another path"
+        raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         journal, context = self._journal, self._context
@@ -222,7 +234,7 @@ class FileHistory(Sink[Any]):
             )
             if table not in self._tidied:
                 self._tidied.add(table)
-                await sink.use_store(discard_lost_segments, before=journal.segment)
+                await sink.use_store(discard_lost_segments, published=journal.segment)
 
     async def _recover_journal(self, task: str, generation: int | None = None) -> Journal:
         """Read the journal and publish its last segment, unless a newer `generation` will replace that."""
@@ -263,12 +275,19 @@ class FileHistory(Sink[Any]):
     async def verify_published(self, task: str, *, accept: bool) -> str:
         async def verify_table(table: str) -> str:
             async with self._borrow_sink(table) as sink:
-                is_gone = not (accept or table in journal.pending or (await sink.read_history(task)).run)
-                missing = "its folder is gone" if is_gone else await sink.verify_published(task, accept=accept)
-                return f"table {table}: {missing}" if missing and table else missing
+                if table not in journal.pending and not (await sink.read_history(task)).run:
+                    return _GONE
+                return await sink.verify_published(task, accept=accept)
 
         journal = await self._root.use_store(read_journal)
-        return next(filter(None, await _run_for_tables(journal.tables, verify_table)), "")
+        tables = [table for table, generation in journal.tables.items() if generation == journal.generation]
+        missing = dict(zip(tables, await _run_for_tables(tables, verify_table), strict=True))
+        if not accept:
+            return next((f"table {table}: {text}" if table else text for table, text in missing.items() if text), "")
+        if _GONE in missing.values():
+            kept = {table: at for table, at in journal.tables.items() if missing.get(table) != _GONE}
+            await self._root.use_store(write_journal, replace(journal, sequence=journal.sequence + 1, tables=kept))
+        return ""
 
     async def verify_shards(
         self,

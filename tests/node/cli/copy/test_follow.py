@@ -14,11 +14,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import duckdb
+import pymongo
 import pytest
 
 import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
 from tests.node.cli.copy.test_servers import ORDERS, ROWS, create_database, run_psql
+from tests.plugins.databases import ScratchDatabase
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -40,7 +42,7 @@ def wait_for(condition: Callable[[], object]) -> None:
 
 
 @contextlib.contextmanager
-def follow_source(*arguments: str, code: int = 0) -> Iterator[None]:
+def follow_source(*arguments: str, code: int = 0, stop: int = signal.SIGINT) -> Iterator[None]:
     """Run the block once the tables are loaded. Then press Ctrl-C, which a terminal sends to the whole group."""
     with LOG.open("w") as log, OUTPUT.open("w") as output:
         command = [*COMMAND, *arguments, "--follow"]
@@ -49,7 +51,7 @@ def follow_source(*arguments: str, code: int = 0) -> Iterator[None]:
         wait_for(lambda: "Following changes" in LOG.read_text() or child.poll() is not None)
         assert child.poll() is None, LOG.read_text()
         yield
-        os.killpg(child.pid, signal.SIGINT if code >= 0 else -code)
+        os.killpg(child.pid, stop if code >= 0 else -code)
         assert child.wait(120) == code, LOG.read_text()
     finally:
         if child.poll() is None:
@@ -91,6 +93,8 @@ def test_a_mirror_follows_until_ctrl_c_and_leaves_nothing(postgresql_logical: st
 def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> None:
     shop, mirror = create_database(postgresql_logical, SHOP), create_database(postgresql_logical)
     subprocess.run([COMMAND[0], "connections", "add", "shop", shop, "--local"], check=True, capture_output=True)
+    tested = subprocess.run([COMMAND[0], "connections", "test", "shop", "--local"], check=True, capture_output=True)
+    assert b"can be followed with postgresql-changes" in tested.stdout
     arguments = ("shop", mirror, "--table", "ord*", "--keep-slot")
     with follow_source(*arguments):
         assert run_psql(mirror, "SELECT to_regclass('tags')") == [""]
@@ -142,6 +146,50 @@ def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str)
             run_psql(shop, CHANGES)
             wait_for(lambda: read_tags() == run_psql(shop, "TABLE tags ORDER BY id"))
     assert "Continuing where the last call ended" in LOG.read_text()
+
+
+def read_ids(table: str) -> list[int]:
+    with contextlib.closing(sqlite3.connect("m.db")) as db:
+        return [row[0] for row in db.execute(f"SELECT n FROM {table} ORDER BY n")]
+
+
+def test_mariadb_is_followed_and_continues_after_sigterm(mariadb: str) -> None:
+    shop = ScratchDatabase(mariadb)
+    shop.run("CREATE TABLE a (n int PRIMARY KEY)", "CREATE TABLE b LIKE a", "INSERT INTO a VALUES (1), (2)")
+    with follow_source(shop.url, "m.db", stop=signal.SIGTERM):
+        shop.run("DELETE FROM a WHERE n = 1", "INSERT INTO b VALUES (3)")
+        wait_for(lambda: (read_ids("a"), read_ids("b")) == ([2], [3]))
+    shop.run("UPDATE a SET n = 4")
+    with follow_source(shop.url, "m.db"):
+        wait_for(lambda: read_ids("a") == [4])
+    assert "Continuing" in LOG.read_text()
+    assert "slot" not in LOG.read_text()
+    with follow_source(shop.url, "lake/", "--table", "a", "--format", "csv"):
+        shop.run("DELETE FROM a")
+        wait_for(lambda: duckdb.sql("SELECT _change FROM 'lake/a/*.csv' ORDER BY _sequence").fetchall()[1:])
+
+
+@pytest.mark.parametrize("sink", ["m.db", "lake/", "mongodb"])
+def test_mongodb_is_followed_and_continues(mongodb: str, sink: str) -> None:
+    def read_numbers() -> list[int]:
+        if sink == "lake/":
+            last = "row_number() OVER (PARTITION BY _id ORDER BY _sequence DESC) = 1 AND _change <> 'delete'"
+            query = f"SELECT n FROM read_parquet('lake/a/*.parquet', union_by_name = true) QUALIFY {last} ORDER BY n"
+            return [row[0] for row in duckdb.sql(query).fetchall()]
+        return read_ids("a") if sink == "m.db" else sorted(row["n"] for row in client[f"{name}_copy"].a.find())
+
+    name, (server, _, options) = uuid.uuid4().hex, mongodb.partition("?")
+    url = f"{server.rstrip('/')}/{name}{{}}?{options}".rstrip("?")
+    arguments = (url.format(""), url.format("_copy") if sink == "mongodb" else sink)
+    with pymongo.MongoClient[dict[str, int]](mongodb) as client:
+        (collection := client[name].a).insert_many([{"n": 1}, {"n": 2}])
+        with follow_source(*arguments):
+            collection.delete_one({"n": 1})
+            wait_for(lambda: read_numbers() == [2])
+        collection.update_one({}, {"$set": {"n": 4}})
+        with follow_source(*arguments):
+            wait_for(lambda: read_numbers() == [4])
+    assert "Continuing" in LOG.read_text()
 
 
 def test_standard_output_gets_the_changes_of_all_tables(postgresql_logical: str) -> None:
