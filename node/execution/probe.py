@@ -59,7 +59,8 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
 async def _describe_change_capture(plugins: JobPlugins) -> str:
     """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
     if plugin := choose_change_source(plugins.spec.source):
-        spec = replace(plugins.spec, source={**plugins.spec.source, "plugin": plugin})
+        table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
+        spec = replace(plugins.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
             async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
                 source = await plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))).create_source()

@@ -170,13 +170,14 @@ class FileHistory(Sink[Any]):
     async def write(self, batch: Batch) -> None:
         if not (batch.records or batch.schema.fields):
             return
-        names = {field.name for field in batch.schema.fields}
+        declared = batch.schema.index_fields()
+        fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in declared))
+        names = {field.name for field in fields}.union(*() if self.typed else batch.records)
         if not (table := "" if self._is_shared else batch.stream) and not self._is_shared:
             raise Permanent(f"a record does not name its table; add the field {TABLE} to it", code="field")
         if table not in self._shards or not names <= self._shards[table][-1].fields:
             await self._open_shard(table, names)
         shard = self._shards[table][-1]
-        fields = (*batch.schema.fields, *(field for field in _OPTIONAL_FIELDS if field.name not in names))
         await shard.sink.write(replace(batch, schema=replace(batch.schema, fields=fields)))
         shard.records += len(batch.records)
 
@@ -219,20 +220,20 @@ class FileHistory(Sink[Any]):
             raise PositionMoved(None)
         self._journal = journal
         await self._close_shards()
-        await _run_for_tables(pending, functools.partial(self._publish_table, context.task, journal))
+        await _run_for_tables(pending, functools.partial(self._publish_table, context.task, journal, tidies=True))
 
     async def _commit_table(self, table: str) -> None:
         for shard in self._shards[table]:
             await shard.sink.commit(None, Checkpoint(1))
 
-    async def _publish_table(self, task: str, journal: Journal, table: str) -> None:
+    async def _publish_table(self, task: str, journal: Journal, table: str, *, tidies: bool = False) -> None:
         counts, generation = journal.pending[table], journal.generation
         shards = [*map(_name_shard, range(len(counts)))]
         async with self._borrow_sink(table) as sink:
             await sink.publish(
                 RunSummary(task=task, run=journal.segment, generation=generation, shards=shards, records=sum(counts))
             )
-            if table not in self._tidied:
+            if tidies and table not in self._tidied:
                 self._tidied.add(table)
                 await sink.use_store(discard_lost_segments, published=journal.segment)
 

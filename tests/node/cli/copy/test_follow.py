@@ -174,19 +174,19 @@ def test_mongodb_is_followed_and_continues(mongodb: str, sink: str) -> None:
     def read_numbers() -> list[int]:
         if sink == "lake/":
             last = "row_number() OVER (PARTITION BY _id ORDER BY _sequence DESC) = 1 AND _change <> 'delete'"
-            query = f"SELECT n FROM read_parquet('lake/a/*.parquet', union_by_name = true) QUALIFY {last} ORDER BY n"
+            query = f"SELECT n FROM read_csv('lake/a/*.csv', union_by_name = true) QUALIFY {last} ORDER BY n"
             return [row[0] for row in duckdb.sql(query).fetchall()]
         return read_ids("a") if sink == "m.db" else sorted(row["n"] for row in client[f"{name}_copy"].a.find())
 
     name, (server, _, options) = uuid.uuid4().hex, mongodb.partition("?")
     url = f"{server.rstrip('/')}/{name}{{}}?{options}".rstrip("?")
-    arguments = (url.format(""), url.format("_copy") if sink == "mongodb" else sink)
+    arguments = (url.format(""), url.format("_copy") if sink == "mongodb" else sink, *["--format", "csv"] * (sink == "lake/"))
     with pymongo.MongoClient[dict[str, int]](mongodb) as client:
         (collection := client[name].a).insert_many([{"n": 1}, {"n": 2}])
         with follow_source(*arguments):
             collection.delete_one({"n": 1})
             wait_for(lambda: read_numbers() == [2])
-        collection.update_one({}, {"$set": {"n": 4}})
+        collection.update_one({}, {"$set": {"n": 4, "new": 1}})
         with follow_source(*arguments):
             wait_for(lambda: read_numbers() == [4])
     assert "Continuing" in LOG.read_text()
