@@ -58,12 +58,15 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:
     """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
-    if plugin := choose_change_source(plugins.spec.source):
+    connection = plugins.read_connection(plugins.spec.source)
+    if connection and (plugin := choose_change_source({"plugin": plugins.source, "url": connection.info.url})):
         table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
         spec = replace(plugins.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
             async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
-                source = await plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))).create_source()
+                source = await plugins.derive_plugins(
+                    replace(plugins.job, spec=msgspec.json.encode(spec))
+                ).create_source()
                 stack.push_async_callback(source.shutdown)
                 await source.preview_changes(ChangeContext())
                 return f"its changes can be followed with {plugin}"

@@ -43,7 +43,8 @@ async def commit_next(history: Sink, position: int | None) -> int:
 
 
 async def write_history(base: Path, end: int) -> None:
-    async with open_history(base) as (history, position):
+    async with open_history(base) as (history, stored):
+        position = stored
         while position != end:
             position = await commit_next(history, position)
 

@@ -13,7 +13,6 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import duckdb
 import pymongo
 import pytest
 
@@ -21,6 +20,7 @@ import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
 from tests.node.cli.copy.test_servers import ORDERS, ROWS, create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.files.parquet_runs import query_duckdb
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -137,7 +137,7 @@ def test_one_table_is_followed_into_sqlite(postgresql_logical: str) -> None:
 def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str) -> None:
     def read_tags() -> list[str]:
         query = "SELECT id FROM 'lake/tags/*.parquet' WHERE id IS NOT NULL ORDER BY _sequence"
-        return [str(row[0]) for row in duckdb.connect().execute(query).fetchall()]
+        return [str(row[0]) for row in query_duckdb(query)]
 
     shop = create_database(postgresql_logical, SHOP)
     assert run_copy(shop, "lake/").returncode == 0
@@ -166,7 +166,7 @@ def test_mariadb_is_followed_and_continues_after_sigterm(mariadb: str) -> None:
     assert "slot" not in LOG.read_text()
     with follow_source(shop.url, "lake/", "--table", "a", "--format", "csv"):
         shop.run("DELETE FROM a")
-        wait_for(lambda: duckdb.sql("SELECT _change FROM 'lake/a/*.csv' ORDER BY _sequence").fetchall()[1:])
+        wait_for(lambda: ("delete",) in query_duckdb("SELECT _change FROM 'lake/a/*.csv'"))
 
 
 @pytest.mark.parametrize("sink", ["m.db", "lake/", "mongodb"])
@@ -175,12 +175,16 @@ def test_mongodb_is_followed_and_continues(mongodb: str, sink: str) -> None:
         if sink == "lake/":
             last = "row_number() OVER (PARTITION BY _id ORDER BY _sequence DESC) = 1 AND _change <> 'delete'"
             query = f"SELECT n FROM read_csv('lake/a/*.csv', union_by_name = true) QUALIFY {last} ORDER BY n"
-            return [row[0] for row in duckdb.sql(query).fetchall()]
+            return [row[0] for row in query_duckdb(query)]
         return read_ids("a") if sink == "m.db" else sorted(row["n"] for row in client[f"{name}_copy"].a.find())
 
     name, (server, _, options) = uuid.uuid4().hex, mongodb.partition("?")
     url = f"{server.rstrip('/')}/{name}{{}}?{options}".rstrip("?")
-    arguments = (url.format(""), url.format("_copy") if sink == "mongodb" else sink, *["--format", "csv"] * (sink == "lake/"))
+    arguments = (
+        url.format(""),
+        url.format("_copy") if sink == "mongodb" else sink,
+        *["--format", "csv"] * (sink == "lake/"),
+    )
     with pymongo.MongoClient[dict[str, int]](mongodb) as client:
         (collection := client[name].a).insert_many([{"n": 1}, {"n": 2}])
         with follow_source(*arguments):
