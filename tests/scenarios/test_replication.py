@@ -12,6 +12,7 @@ import random
 import signal
 import tempfile
 import threading
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from contextlib import AbstractContextManager
@@ -178,7 +179,9 @@ async def test_a_mirror_survives_all_faults(system: str, servers: tuple[Server, 
                 for fault in random.Random(SEED).sample(faults * ROUNDS, len(faults) * ROUNDS):
                     await scenario.change_schema()
                     await fault()
+                    print(time.strftime("%X"), "survived", getattr(fault, "func", fault).__name__)
             await scenario.wait_for_new_table()
             await scenario.wait_for(lambda: not scenario.list_differences(), "equal tables")
+            assert [error for error in await client.list_errors("follow") if error.code == "error"] == []
     assert sums.keys() == {TOTAL}
     assert commits.total() > 50
