@@ -63,6 +63,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
     partitions: list[CatalogPartition]
     type_parts: list[str]
     membership: int | None
+    publication_changed_by: str | None
     is_filtered: bool
     is_owned: bool
     is_readable: bool
@@ -114,8 +115,11 @@ async def read_tables(db: Database, schema: str | None, names: Sequence[str], pu
     return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
 
 
-async def describe_table(db: Database, table: CatalogTable, known: Any) -> TableInfo:
-    """Describe a table for the follower. `known`: its last version, if any."""
+async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_publication: bool) -> TableInfo:
+    """Describe a table for the follower. `known`: its last version, if any.
+
+    An administrator's publication may have omitted changes for a while, so a change of its options causes a load.
+    """
     generated = ", ".join(column.name for column in table.columns if column.is_generated)
     parts = table.partitions if table.kind == "p" else []
     lists: list[list[Any]] = [
@@ -125,7 +129,7 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     ]
     rewrite = [_hash_value([at.file for at in table.partitions]), _hash_value([at.changed_by for at in table.columns])]
     version = [
-        _hash_value([table.oid, table.membership, table.key]),
+        _hash_value([table.oid, table.membership, table.key, owns_publication or table.publication_changed_by]),
         *rewrite,
         *([len(at), _hash_value(at)] for at in lists),
         [table.oid, table.key],
@@ -173,7 +177,8 @@ _IDENTITY = """CASE WHEN {0}.relreplident = 'f' THEN 'full' WHEN EXISTS (
 """How the log names a row of a table: by its "key", by its "full" old values, or not at all."""
 _FIRST_USER_OID = 16384
 _TABLES = f"""
-WITH publication AS (SELECT oid, pubname FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
+WITH publication AS (
+  SELECT oid, pubname, xmin::text AS changed_by FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
 published AS MATERIALIZED (
   SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = (SELECT pubname FROM publication))
 SELECT json_build_object(
@@ -210,6 +215,7 @@ SELECT json_build_object(
       SELECT oid, xmin || ' ' || enumlabel FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT id FROM used))
     ) AS parts(age, part) ORDER BY age),
   'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
+  'publication_changed_by', (SELECT changed_by FROM publication),
   'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
   'is_owned', pg_has_role(relowner, 'USAGE'),
   'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE, -- NULL if it was dropped just now

@@ -12,6 +12,7 @@ the slot's position. The last transaction before our position must be the one th
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import re
 from collections import deque
@@ -404,7 +405,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             problems = await self._slot.update_publication(db, tables)
             if any(table.membership is None and not table.find_problem() for table in tables):
                 tables = await self._read_tables(db, names)
-            infos = {at.name: await postgresql_catalog.describe_table(db, at, known.get(at.name)) for at in tables}
+            describe = functools.partial(
+                postgresql_catalog.describe_table, owns_publication=self._slot.owns_publication
+            )
+            infos = {at.name: await describe(db, at, known.get(at.name)) for at in tables}
         before, self._tables = self._tables, {table.oid: table for table in tables}
         gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}

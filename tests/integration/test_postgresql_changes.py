@@ -245,6 +245,19 @@ async def test_rows_directly_follow_changes_of_their_table(task: Replication) ->
     assert await task.client.list_errors("follow") == []
 
 
+async def test_a_publication_that_has_omitted_changes_leads_to_a_load(task: Replication) -> None:
+    script = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION p FOR TABLE t"
+    await task.run_task(script, {"publication": "p"})
+    copy = task.sink.fetch_rows("SELECT xmin::text FROM t")
+    await task.run_task("CREATE TABLE u (id int PRIMARY KEY); ALTER PUBLICATION p ADD TABLE u")
+    assert task.sink.fetch_rows("SELECT xmin::text FROM t") == copy
+    await task.run_task(
+        "ALTER PUBLICATION p SET (publish = 'insert'); COMMIT; DELETE FROM t; COMMIT;"
+        "ALTER PUBLICATION p SET (publish = 'insert, update, delete, truncate')"
+    )
+    assert task.list_differences() == []
+
+
 async def test_a_dropped_table_gets_its_last_changes(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
     await task.run_task(
