@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tests.bench import rates
-from tests.bench.movers import report
+from tests.bench.movers import loading, report
 from tests.bench.movers.jobs import JOBS, TOOLS, Job
 from tests.bench.movers.lineitem import open_lab
 from tests.bench.movers.meters import Measurement, measure_job
@@ -64,7 +64,12 @@ def compare_memory(flags: argparse.Namespace, *, write: bool) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.movers", description=__doc__)
-    parser.add_argument("--part", choices=["speed", "memory"], help="memory: a worker at 1 and at 10 million rows")
+    parser.add_argument(
+        "--part",
+        choices=["speed", "memory", "loading"],
+        help="memory: a worker at 1 and at 10 million rows; loading: sinks against their libraries' bulk calls",
+    )
+    parser.add_argument("--loads", nargs="+", choices=[*loading.LOADS], default=[*loading.LOADS])
     parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}")
     parser.add_argument("--tools", default="", help="some of ours,duckdb,dlt,sling")
     parser.add_argument("--rows", type=int, default=400_000)
@@ -82,10 +87,12 @@ def main() -> int:
         parser.error(f"the tools are {', '.join(TOOLS)}")
     is_complete = not (flags.jobs or flags.tools)
     passed = []
-    if flags.part != "memory":
+    if flags.part in (None, "speed"):
         passed.append(compare_tools(flags, write=is_complete))
     if flags.part == "memory" or (is_complete and not flags.part):
         passed.append(compare_memory(flags, write=is_complete))
+    if flags.part == "loading" or (is_complete and not flags.part):
+        passed.append(loading.compare_loads(flags.loads, 5 * flags.rows, flags.rounds))
     return 0 if all(passed) else 1
 
 
