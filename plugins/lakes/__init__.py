@@ -1,0 +1,11 @@
+"""What the table formats of data lakes have in common. A format subclasses `LakeTable`, `LakeSink` and `LakeSource`.
+
+    table     what a format supplies: loading a snapshot, committing files, and expiring snapshots
+    sink      stages the files of shards, and publishes them
+    source    reads one snapshot, file by file
+    state     the positions and the commits that a task keeps next to its table
+    staging   turns batches into Parquet files
+    merging   turns staged files into a table commit: upserts, deletes, wider types and compaction
+
+Only `staging` and `merging` import pyarrow.
+"""

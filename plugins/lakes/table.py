@@ -1,0 +1,239 @@
+"""The operations that a table format supplies. Everything else is the same for all formats.
+
+A table is a list of Parquet files with a schema. The base writes these files into the folder `path`, and the format
+only commits them. Rows are changed by replacing whole files (copy on write). The files have no field ids, so their
+columns are matched by name, and they may lack columns that were added later. All methods but `open` run in threads.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Self, TypeVar
+
+import msgspec
+
+from collect_node.plugin import Field, PluginContext, Schema, Type, types
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, report_ignored
+from plugins.files.stores.address import check_address, open_store
+from plugins.files.stores.bucket import S3
+from plugins.files.stores.store import FileStore
+from plugins.files.writing.partitions import check_partition
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+OnDelete = Literal["keep", "delete", "soft_delete"]
+MAX_DECIMAL_DIGITS = 38
+_SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
+
+
+class LakeOptions(PluginOptions, kw_only=True):
+    path: Annotated[
+        str,
+        about(
+            "The folder of the table, below a root or as `s3://bucket/folder`. `{stream}` stands for the name of the "
+            "stream.",
+            "lake/orders",
+        ),
+    ]
+    s3: S3 | None = None
+
+    def __post_init__(self) -> None:
+        check_address(self.path, ("s3",))
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.s3 is not None and not self.path.startswith("s3://"):
+            yield report_ignored("s3", "unless path begins with s3://")
+
+
+class LakeSinkOptions(LakeOptions, kw_only=True):
+    partition: Annotated[
+        list[str],
+        about(
+            "The fields to partition a new table by. `:year`, `:month`, `:day` or `:hour` takes that part of a time.",
+            ["country", "sold:month"],
+        ),
+    ] = []
+    types: Annotated[
+        dict[str, str],
+        about("The types of new columns. By default they follow the source.", {"price": "decimal(12,2)"}),
+    ] = {}
+    on_delete: Annotated[
+        OnDelete,
+        about(
+            "With `upsert`: what happens to rows that were deleted in the source. `soft_delete` writes the time into "
+            "the column `_deleted_at`. A full run finds such rows at its end; a source of changes reports them.",
+            "delete",
+        ),
+    ] = "keep"
+    compact_files: Annotated[
+        int, msgspec.Meta(ge=0), about("Merge the small files of a partition once it has this many. 0: never.", 100)
+    ] = 20
+    retention_days: Annotated[
+        Annotated[float, msgspec.Meta(ge=0)] | Literal["forever"],
+        about(
+            "How long old snapshots stay readable. Files that only older snapshots need are deleted, so it must exceed "
+            "your longest query.",
+            30,
+        ),
+    ] = 7
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_partition(self.partition)
+        for name, text in self.types.items():
+            try:
+                types.parse_type(text)
+            except ValueError:
+                raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.on_delete != "keep" and usage.mode != "upsert":
+            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+
+
+class DataFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One Parquet file of a table.
+
+    Attributes:
+        name: Its path within the folder of the table. Any other text will do if the format overrides `read_file`.
+        rows: The number of its rows.
+        size: Its bytes.
+        partition: Each entry of `Snapshot.partition` -> the JSON form of the value that all its rows have. The part of
+            a time is a text in UTC: "2024", "2024-01", "2024-01-31" or "2024-01-31-10". New files also contain the
+            columns that they are partitioned by.
+        bounds: Column -> its lowest and highest value, and its nulls. New files have them for integers, for dates as
+            days and for timestamps as microseconds. Those of an integer key let an upsert skip the file.
+
+    """
+
+    name: str
+    rows: int
+    size: int
+    partition: Mapping[str, Any] = {}
+    bounds: Mapping[str, tuple[int, int, int]] = {}
+
+
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """One version of a table.
+
+    Attributes:
+        version: The number with which `LakeTable.load` finds it again.
+        schema: Its columns.
+        partition: What it is partitioned by, spelled as in the option `partition`.
+        files: All its data files.
+        marker: The last `TableCommit.marker` of this writer; 0 if it has none.
+        obstacle: Why the format cannot write to this table, such as "it has constraints"; "" if it can.
+        handle: For the format's own use.
+
+    """
+
+    version: int
+    schema: Schema
+    partition: Sequence[str] = ()
+    files: Sequence[DataFile] = ()
+    marker: int = 0
+    obstacle: str = ""
+    handle: Any = None
+
+    @property
+    def rows(self) -> int:
+        return sum(file.rows for file in self.files)
+
+
+class TableCommit(msgspec.Struct, frozen=True, kw_only=True):
+    """What one commit does to a table.
+
+    Attributes:
+        schema: The columns afterwards. Unless all files are `removed`, it differs only by new columns at its end.
+        partition: The partitioning afterwards. It differs only if all files are `removed`.
+        added: New files in the folder of the table. There may be none.
+        removed: Files of the snapshot.
+        marker: Store it under `LakeTable.writer` in the same commit, where it outlives expired snapshots and the
+            commits of other programs. None: keep the stored one.
+        is_compaction: The rows stay the same.
+
+    """
+
+    schema: Schema
+    partition: Sequence[str] = ()
+    added: Sequence[DataFile] = ()
+    removed: Sequence[DataFile] = ()
+    marker: int | None = None
+    is_compaction: bool = False
+
+
+OptionsT = TypeVar("OptionsT", bound=LakeOptions)
+
+
+class LakeTable(ABC, Generic[OptionsT]):
+    """One table, which may not exist yet. Methods raise `Permanent`, `Retryable` or OSError.
+
+    Attributes:
+        partitions_empty_text: The format can tell an empty text from null in a partition value.
+        options: Those of the plugin, with the name of the stream in place of `{stream}`.
+        store: The folder `path`.
+        writer: Names the task that writes, in letters, digits and `-`. Empty for a source.
+
+    """
+
+    partitions_empty_text: ClassVar[bool] = True
+
+    def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
+        self.context, self.store, self.writer = context, store, writer
+        self.options: OptionsT = context.options
+
+    @classmethod
+    async def open(cls, context: PluginContext, writer: str = "") -> Self:
+        """Create an instance. Override it to check the network rules for further hosts. It must not write."""
+        return cls(context, await open_store(context, context.options.path), writer)
+
+    @classmethod
+    def choose_type(cls, source: Type) -> Type:
+        """Return the type in which the format stores a type. `load` must report the same one.
+
+        Default: signed integers, microseconds, and text for what few query engines have. It calls itself for the parts
+        of nested types.
+        """
+        if source.children:
+            children = tuple(Field(child.name, cls.choose_type(child.type)) for child in source.children)
+            children = tuple(Field(at.name, types.TEXT) if at.type == types.NULL else at for at in children)
+            return Type(source.kind, children=children)
+        if source.kind in _SIGNED_TYPES:
+            return cls.choose_type(types.parse_type(_SIGNED_TYPES[source.kind]))
+        if source.kind == "decimal":
+            return source if 0 < (source.precision or 0) <= MAX_DECIMAL_DIGITS else types.TEXT
+        is_text = source.kind in ("time", "duration", "interval", "uuid", "json", "struct")
+        return types.TEXT if is_text else Type(source.kind)
+
+    @abstractmethod
+    def load(self, version: int | None = None) -> Snapshot | None:
+        """Read the current snapshot, or an earlier one. Returns None if the table does not exist."""
+
+    @abstractmethod
+    def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
+        """Apply a change atomically. Without a `base`, create the table; that may be an empty commit of its own.
+
+        If anybody has committed since `base`, change nothing and return False. Never retry: the caller loads the table
+        again, looks at the marker, and computes a new change.
+        """
+
+    @abstractmethod
+    def expire(self, seconds: float) -> None:
+        """Forget the snapshots that were replaced longer ago than this, and delete the files that only they need.
+
+        It must not delete files that no snapshot has ever had, because they may be staged.
+        """
+
+    def read_file(
+        self, snapshot: Snapshot, file: DataFile, columns: Sequence[str] | None = None
+    ) -> Iterator["pa.Table"]:
+        """Yield the rows of a file of the snapshot, always in the same order, with at least these columns.
+
+        The caller adds missing columns as null, and casts the others. Override it for the files of other programs,
+        which may have deleted rows or renamed columns.
+        """
+        del snapshot
+        from plugins.lakes.staging import read_parquet
+
+        return read_parquet(self.store, file.name, columns)
