@@ -7,8 +7,11 @@ program the test is skipped.
 the name of one as a parameter. Any other test that starts a server must carry the marker itself.
 """
 
+import base64
 import contextlib
+import email.utils
 import getpass
+import hmac
 import json
 import os
 import shutil
@@ -34,6 +37,7 @@ START_TIMEOUT = 120.0
 """Seconds that a server gets to answer. It takes a few, but this host may be busy."""
 SERVER_NAMES = frozenset(
     {
+        "azurite",
         "mariadb",
         "mongodb",
         "mysql",
@@ -103,6 +107,36 @@ def run_server(
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
+
+
+# ---- Azure Blob Storage
+
+AZURE_KEY = base64.b64encode(b"the key of the account").decode()
+
+
+def sign_for_azure(text: str) -> str:
+    return base64.b64encode(hmac.digest(base64.b64decode(AZURE_KEY), text.encode(), "sha256")).decode()
+
+
+@pytest.fixture(scope="session")
+def azurite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Microsoft's emulator, with the account `acct` and its container `files`. Yields the URL of the account."""
+    port, script = reserve_ports(1), ROOT / ".node-servers/node_modules/azurite/dist/src/blob/main.js"
+    if not script.exists():
+        pytest.skip("Azurite is not installed: run `make servers-npm`")
+    url = f"http://127.0.0.1:{port}/acct"
+    command = [find_program("node"), str(script), "--blobHost=127.0.0.1", f"--blobPort={port}", "--silent"]
+    command += ["--inMemoryPersistence", "--disableTelemetry", "--skipApiVersionCheck"]
+
+    def create_container() -> None:
+        headers = {"x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2021-08-06"}
+        lines = ["PUT", *[""] * 11, *map(":".join, headers.items()), "/acct/acct/files", "restype:container"]
+        headers["Authorization"] = "SharedKey acct:" + sign_for_azure("\n".join(lines))
+        urllib.request.urlopen(urllib.request.Request(f"{url}/files?restype=container", None, headers, method="PUT"))
+
+    environment = {**os.environ, "AZURITE_ACCOUNTS": f"acct:{AZURE_KEY}"}
+    with run_server(command, tmp_path_factory.mktemp("azurite"), create_container, environment, grace=0):
+        yield url
 
 
 # ---- MongoDB

@@ -74,7 +74,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `limited_to`: the only nodes that may store it, or an empty list. `nodes` names the live nodes that have it.
     - `place`: a hash of its servers and its database. `fingerprint` is the same, unless the database has only moved.
     - `moved_ms`: when it last changed to another database, in Unix milliseconds, or 0.
-    - `plugin`: the default plugin. It is empty for S3, where the format of the files chooses the plugin.
+    - `plugin`: the default plugin. It is empty for a file store, where the format of the files chooses the plugin.
     """
 
     name: str

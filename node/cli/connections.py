@@ -37,6 +37,7 @@ from node.cli.session import (
     parse_value,
 )
 from node.spec.problems import redact_value
+from plugins.files.stores.schemes import get_store_option
 
 Name = Annotated[str, Parameter(name="name", help="The name of the connection, as tasks write it.")]
 Owner = Annotated[str | None, Parameter(help="The tenant that owns the connection.")]
@@ -49,7 +50,7 @@ class Settings:
     """What a connection has besides its URL."""
 
     password_stdin: Annotated[
-        Flag, Parameter(help="Read the password, the bearer token or the secret key of S3 from standard input.")
+        Flag, Parameter(help="Read the password, the bearer token or the key of a bucket from standard input.")
     ] = False
     header: Annotated[RepeatedOption, Parameter(help='A header for an HTTP API, as "Name: value".')] = ()
     option: Annotated[
@@ -114,10 +115,11 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
         print("the connection stores the client key from the URL, PGSSLKEY or ~/.postgresql", file=sys.stderr)
     if given.password or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url):
         return spec
-    if uses_file and "s3" in spec.options:
-        explicit = given.options.get("s3", {})
-        kept = {key: value for key, value in spec.options["s3"].items() if key in ("endpoint", "region", *explicit)}
-        return replace(spec, options={"s3": kept})
+    if uses_file and (option := get_store_option(spec.url)) in ("s3", "azure", "gcs") and "sig=" not in given.url:
+        names = ("endpoint", "region", "account", *given.options.get(option, {}))
+        if "connection_string" in names:
+            return spec
+        return replace(spec, options={option: {key: at for key, at in spec.options[option].items() if key in names}})
     if spec.password:
         print(f"the password is taken from {sources}", file=sys.stderr)
         return replace(spec, password=None) if uses_file else spec

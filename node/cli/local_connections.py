@@ -116,8 +116,8 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
     except CommandError:
         return None
     remedy = f"add it for yourself with `collect connections add {name} URL --local`"
-    if info.ssh or "s3" in info.options:
-        raise UsageError(f"the mesh does not hand out the SSH or S3 settings of the connection {name}; {remedy}")
+    if info.ssh or not info.plugin:
+        raise UsageError(f"the mesh does not hand out the SSH or storage settings of the connection {name}; {remedy}")
     if withheld := [*info.options, *(f"the TLS {file}" for file in info.tls)]:
         print_warning(f"the mesh does not hand out {', '.join(withheld)} of the connection {name}; if needed, {remedy}")
     options = {"tls": "verify"} if "tls" in info.options else {}  # never weaker than what the mesh uses

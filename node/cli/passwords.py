@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
 from node.cli.output import print_warning
+from plugins.files.stores.schemes import STORE_OPTIONS
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
 MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/mysql.sock")  # noqa: S108 -- as above
@@ -42,7 +43,7 @@ _URL = re.compile(
 _SERVER = re.compile(r"(?P<host>\[[^\]]*\]|[^:]*)(?::(?P<port>[0-9]*))?")
 _DRIVER_SCHEME = re.compile(r"^(?:jdbc:)?(postgresql|postgres|mysql|mariadb)(?:\+\w+)?://")
 _MISTYPED_URL = re.compile(
-    rf"({'|'.join(map(re.escape, PASSWORD_SOURCES))}|https?|s3)(:|;?//)"
+    rf"({'|'.join(map(re.escape, PASSWORD_SOURCES))}|https?|s3|abfss?|sftp)(:|;?//)"
     r"|[^/:]+:[^/]*@|([^/]+@)?[\w.-]+:[0-9]{4,5}(/|$)"
 )
 _PGPASS_LINE = re.compile(r"((?:[^:\\]|\\.)*):" * 4 + r"((?:[^:\\]|\\.|\\$)*)")
@@ -85,14 +86,23 @@ class _Url(msgspec.Struct, kw_only=True):
 def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
     """Add the user, the password, the TLS files and other defaults of the caller. What `spec` has already is kept.
 
-    The URL of the result has no password. Credentials for HTTP are put into `options["headers"]`, and those for S3 into
-    `options["s3"]`. Paths are returned unchanged. Raises UsageError, whose text never contains the password.
+    The URL of the result has no password. Credentials for HTTP are put into `options["headers"]`, and those for a file
+    store into its table, such as `options["s3"]`. Paths are returned unchanged. Raises UsageError, whose text never
+    contains the password.
     """
     spec = replace(spec, url=_normalize_scheme(spec.url))
     match = _URL.fullmatch(spec.url)
     scheme = match["scheme"].lower() if match else ""
     if scheme == "s3":
         return replace(spec, options={**spec.options, "s3": _find_s3_options(spec.options.get("s3", {}))})
+    if match is not None and STORE_OPTIONS.get(scheme) == "azure":
+        has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
+        azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)
+        return replace(spec, options={**spec.options, "azure": azure})
+    if scheme == "gs" and not (spec.password or spec.options.get("gcs", {}).get("service_account_key")):
+        file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
+        key = {"service_account_key": read_text_file(file, "GOOGLE_APPLICATION_CREDENTIALS")} if file else {}
+        return replace(spec, options={**spec.options, "gcs": spec.options.get("gcs", {}) | key})
     if match is not None and scheme in ("http", "https"):
         return _complete_http(spec, match)
     if match is None or scheme not in PASSWORD_SOURCES:
@@ -347,6 +357,31 @@ def _find_s3_options(given: dict[str, Any]) -> dict[str, Any]:
             remedy = 'check its name, or run: eval "$(aws configure export-credentials --format env)"'
             raise UsageError(f"the AWS profile {name!r} has no aws_access_key_id; {remedy}")
     return {option: value for option, value in options.items() if value} | given
+
+
+def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) -> dict[str, Any]:
+    """Read the variables of the Azure CLI. The result has the parts of a connection string, not the string."""
+    from collect_node.plugin import InvalidOption
+    from plugins.files.stores.clouds import Azure
+
+    get = os.environ.get
+    secrets = {
+        "connection_string": get("AZURE_STORAGE_CONNECTION_STRING"),
+        "account_key": get("AZURE_STORAGE_KEY") or get("AZURE_STORAGE_ACCOUNT_KEY"),
+        "sas_token": get("AZURE_STORAGE_SAS_TOKEN"),
+    }
+    if given.keys() & secrets.keys():
+        return given
+    found = {} if has_secret else dict([(name, value) for name, value in secrets.items() if value][:1])
+    if "connection_string" not in found:
+        account = "" if "@" in url else get("AZURE_STORAGE_ACCOUNT") or get("AZURE_STORAGE_ACCOUNT_NAME")
+        endpoint = get("AZURE_STORAGE_SERVICE_ENDPOINT") or get("AZURE_STORAGE_ENDPOINT")
+        return {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value} | found | given
+    try:
+        azure = Azure(connection_string=found["connection_string"]).resolve_account(url)
+    except InvalidOption as error:
+        raise UsageError(f"AZURE_STORAGE_CONNECTION_STRING: {error.field} {error.message}") from None
+    return {name: value for name, value in msgspec.structs.asdict(azure).items() if value} | given
 
 
 def _read_tls_files(paths: dict[str, str], given: TlsFiles | None) -> TlsFiles | None:

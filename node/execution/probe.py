@@ -109,14 +109,7 @@ async def _request_base_url(context: PluginContext) -> str:
 
 
 async def _list_objects(context: PluginContext) -> list[ConnectionStream]:
-    from plugins.files.stores.bucket import Bucket, check_network
+    from plugins.files.stores.address import open_location
 
-    options = context.options
-    bucket = Bucket(options.path.removesuffix("*"), options.s3, await check_network(context, options.s3))
-
-    def list_first_page() -> list[ConnectionStream]:
-        with bucket.translate_errors():
-            page = next(iter(bucket.store.list(bucket.path or None, chunk_size=MAX_STREAMS + 1)), [])
-        return [ConnectionStream(name=meta["path"].removeprefix(bucket.path)) for meta in page]
-
-    return await asyncio.to_thread(list_first_page)
+    with contextlib.closing(await open_location(context)) as location:
+        return [ConnectionStream(name=name) for name in await asyncio.to_thread(location.list_names, MAX_STREAMS + 1)]

@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+from plugins.files.stores.schemes import STORE_OPTIONS
+
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""
 
@@ -19,7 +21,7 @@ SCHEMES = {
     **dict.fromkeys(("http", "https"), "http"),
 }
 """Scheme -> the source and the sink that take such a URL as their option `url`."""
-FILE_SCHEMES = ("s3", "http", "https")
+FILE_SCHEMES = (*STORE_OPTIONS, "http", "https")
 """Schemes of the URLs that the file plugins take as their option `path`."""
 
 SUFFIXES = {
@@ -74,7 +76,7 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
 
 def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
     """Build the `[sink]` table. A path without a suffix is a folder, by default of Parquet. Raises InvalidAddress."""
-    if get_scheme(address) not in ("", "file", "s3"):
+    if get_scheme(address) not in ("", "file", *STORE_OPTIONS):
         return _build_server(address)
     suffix, compression = split_suffix(address)
     if address == STANDARD_STREAM:
@@ -97,7 +99,7 @@ def _build_server(url: str) -> dict[str, Any]:
     if scheme == "sqlite":  # as in SQLAlchemy: sqlite:///relative.db and sqlite:////absolute.db
         return {"plugin": "sql", "path": re.sub(r"^///?", "", url.partition(":")[2])}
     if scheme not in SCHEMES:
-        known = ", ".join(f"{name}://" for name in (*SCHEMES, "s3"))
+        known = ", ".join(f"{name}://" for name in (*SCHEMES, *STORE_OPTIONS))
         raise InvalidAddress(f"the scheme {scheme}:// is not known; use a path, or one of {known}")
     return {"plugin": SCHEMES[scheme], "url": url}
 

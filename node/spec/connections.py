@@ -13,7 +13,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
-from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -25,6 +25,7 @@ from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, Connec
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
 from node.spec.problems import redact_value
+from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients
 from plugins.registry import PluginRegistry
 
@@ -35,15 +36,18 @@ MAX_BYTES = 60_000
 """Bytes of a connection as JSON, with its certificates and keys."""
 DEFAULT_PORTS = {
     "postgresql": 5432, "postgres": 5432, "mysql": 3306, "mariadb": 3306, "mongodb": 27017, "mongodb+srv": 0,
-    "redis": 6379, "rediss": 6379, "amqp": 5672, "amqps": 5671, "http": 80, "https": 443,
+    "redis": 6379, "rediss": 6379, "amqp": 5672, "amqps": 5671, "http": 80, "https": 443, "sftp": 22,
 }  # fmt: skip
-BASE_SCHEMES = ("http", "https", "s3")
+BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)
 """The URL of such a connection is a base, to which a task adds a path."""
-_OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params"), "s3": ("s3",)}
+_OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {at: (at,) for at in STORE_OPTIONS.values()}
 """The options that a connection may set, by its kind."""
-_FORBIDDEN_IN_TASK = ("password", "tls", "auth", "s3")
+_FORBIDDEN_IN_TASK = ("password", "tls", "auth", *STORE_OPTIONS.values())
+_STORE_PASSWORDS = {"s3": "secret_key", "gcs": "service_account_key", "sftp": "password"}
+"""The option of a store that takes the password of a connection. For Azure, its form decides."""
 _CREDENTIAL = re.compile(
-    r"key|.*(api|access|secret|private|subscription|app|client|auth)[-_.]?key|.*(token|secret|password|passwd)"
+    r"key|.*(api|access|secret|private|subscription|app|client|auth|account)[-_.]?key|.*(token|secret|password|passwd)"
+    r"|passphrase|connection_string"
     r"|(.*[-_.])?(auth|authorization|authentication|pass|pwd|cookie|sig|signature)",
     re.IGNORECASE,
 )
@@ -85,9 +89,9 @@ def build_connection(
     if len(given.url) > MAX_URL_LENGTH or len(msgspec.json.encode(given)) > MAX_BYTES:
         raise InvalidOption("url", f"may have {MAX_URL_LENGTH} characters, and the connection {MAX_BYTES:,} bytes")
     scheme = addresses.get_scheme(given.url)
-    if scheme not in (*addresses.SCHEMES, "s3"):
-        raise InvalidOption("url", "has no known scheme", allowed=[f"{at}://" for at in (*addresses.SCHEMES, "s3")])
-    kind = addresses.SCHEMES.get(scheme, "s3")
+    kinds = addresses.SCHEMES | STORE_OPTIONS
+    if (kind := kinds.get(scheme)) is None:
+        raise InvalidOption("url", "has no known scheme", allowed=[f"{at}://" for at in kinds])
     for option, value in given.options.items():
         if option not in _OPTIONS.get(kind, ()) or isinstance(value, dict) == (option == "tls"):
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
@@ -98,7 +102,7 @@ def build_connection(
         name=name,
         tenant=tenant,
         url=spec.url,
-        plugin="" if kind == "s3" else kind,
+        plugin="" if scheme in STORE_OPTIONS else kind,
         options=tuple(sorted(spec.options)),
         ssh=f"{spec.ssh.user}@{spec.ssh.host}:{spec.ssh.port}" if spec.ssh else None,
         tls=tuple(file for file, text in asdict(spec.tls).items() if text) if spec.tls else (),
@@ -128,7 +132,7 @@ def _split_url(url: str) -> SplitResult:
 
 
 def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
-    """Move the password out of the URL. For HTTP and S3, also move the user and the query into the options."""
+    """Move the password out of the URL. For HTTP and file stores, also move the user and the query into the options."""
     parts = _split_url(spec.url)
     login, _, servers = parts.netloc.rpartition("@")
     user, _, in_url = login.partition(":")
@@ -139,19 +143,42 @@ def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
         url = f"{scheme}://{f'{user}@' if user else ''}{servers}{parts.path}{f'?{kept}' if kept else ''}"
         return replace(spec, url=url, password=password)
     options, user = dict(spec.options), unquote(user)
-    if scheme == "s3":
-        keys = {"access_key": user, "secret_key": spec.password or unquote(in_url)}
-        options["s3"] = dict(query) | {key: value for key, value in keys.items() if value} | options.get("s3", {})
+    password = spec.password or unquote(in_url)
+    if option := STORE_OPTIONS.get(scheme):
+        servers = f"{quote(user, safe='')}@{servers}" if user and option in ("azure", "sftp") else servers
+        url = f"{scheme}://{servers}{parts.path}"
+        options[option] = _build_store_options(url, user, password, parts.query, options.get(option, {}))
     else:
         if query:
             options["params"] = _group_parameters(query) | options.get("params", {})
-        if (password := spec.password or unquote(in_url)) or user:
+        if password or user:
             headers = options.get("headers", {})
             if "auth" in options or "authorization" in map(str.lower, headers):
                 raise InvalidOption("password", "cannot be used with auth or Authorization", remedy="give only one")
             basic = f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"
             options["headers"] = headers | {"Authorization": basic if login else f"Bearer {password}"}
     return replace(spec, url=f"{scheme}://{servers}{parts.path}", password=None, options=options)
+
+
+def _build_store_options(url: str, user: str, password: str, query: str, given: dict[str, Any]) -> dict[str, Any]:
+    """Build the table for a file store. A connection string is taken apart, because it also names the server."""
+    from plugins.files.stores.clouds import Azure, classify_azure_secret
+
+    option, table = get_store_option(url), dict(parse_qsl(query, keep_blank_values=True))
+    if option == "azure" and "sig" in table:
+        table = {"sas_token": query}
+    if option == "s3" and user:
+        table["access_key"] = user
+    if password:
+        table[classify_azure_secret(password) if option == "azure" else _STORE_PASSWORDS[option]] = password
+    if option != "azure":
+        return table | given
+    try:
+        azure = decode_options(Azure, table | given)
+    except OptionErrors as error:
+        problem = error.problems[0]
+        raise InvalidOption(f"options/azure{problem.pointer}", problem.message) from None
+    return {name: value for name, value in asdict(azure.resolve_account(url)).items() if value}
 
 
 def _group_parameters(query: list[tuple[str, str]]) -> dict[str, str | list[str]]:
@@ -184,7 +211,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
     if (spec.ssh or spec.tls) and not connection.info.plugin:
-        raise InvalidOption("ssh" if spec.ssh else "tls", "cannot be used with S3", remedy="remove it")
+        raise InvalidOption("ssh" if spec.ssh else "tls", "cannot be used with a file store", remedy="remove it")
     if spec.ssh is not None:
         check_hosts("ssh/host", f"[{spec.ssh.host}]" if ":" in spec.ssh.host else spec.ssh.host)
     if spec.allow_sql and connection.info.plugin != "sql":
@@ -204,9 +231,10 @@ def _parse_endpoints(url: str) -> list[Endpoint]:
 
 def list_servers(spec: ConnectionSpec) -> list[Endpoint]:
     """List the servers that have the data."""
-    if spec.url.startswith("s3:"):
-        store = spec.options["s3"]
-        return _parse_endpoints(store.get("endpoint") or f"https://s3.{store.get('region', 'us-east-1')}.amazonaws.com")
+    if get_store_option(spec.url):
+        from plugins.files.stores.address import locate_server
+
+        return _parse_endpoints(locate_server(spec.url, spec.options))
     return [] if spec.url.startswith("sqlite:") else _parse_endpoints(spec.url)
 
 
@@ -232,7 +260,9 @@ def _hash_place(spec: ConnectionSpec) -> str:
     selectors += sorted((name, str(value)) for name, value in spec.options.get("params", {}).items())
     place = [
         servers,
-        parts.netloc if parts.scheme == "s3" else "",
+        parts.netloc + urlsplit(spec.options.get("azure", {}).get("endpoint", "")).path
+        if parts.scheme in STORE_OPTIONS
+        else "",
         path,
         urlencode([pair for pair in selectors if not _CREDENTIAL.fullmatch(pair[0])]),
         spec.ssh and (spec.ssh.host, spec.ssh.port),
@@ -263,7 +293,7 @@ def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
 def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -> PluginTable:
     """Return the table with the address that the connection has now. Raises InvalidOption."""
     fields = plugin.Options.__struct_encode_fields__
-    is_file = info.url.startswith(("sqlite:", "s3:"))
+    is_file = info.url.startswith("sqlite:") or get_store_option(info.url)
     option = "path" if is_file or "url" not in fields else "url"
     needed = [option, *info.options, *["headers"] * info.url.startswith("http"), *["password"] * (info.plugin == "sql")]
     if not set(needed).issubset(fields):
@@ -349,7 +379,7 @@ def _check_request(request: PluginTable) -> None:
 def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: Any) -> str | None:
     """Return a host that the options of a bound table name besides the connection's, as a header `Host` can."""
     url = table["connection_url"].partition("#")[0]
-    if url.startswith(("s3:", "sqlite:")):
+    if url.startswith("sqlite:") or get_store_option(url):
         return None
     for address in list_recipients(plugin, options):
         with contextlib.suppress(InvalidHost):

@@ -1,26 +1,82 @@
-"""A bucket on SeaweedFS, empty at the start of each test."""
+"""Remote stores that are empty at the start of each test: SeaweedFS, Azurite and OpenSSH."""
 
+from pathlib import Path
+from typing import Any
+
+import msgspec
 import pytest
 
 from plugins.files.stores.bucket import S3, Bucket
 from plugins.files.stores.bucket_store import BucketStore
-from tests.servers import open_bucket
+from plugins.files.stores.clouds import Azure
+from tests.servers import AZURE_KEY, open_bucket
+
+PLACES = ("s3", "azurite")
+"""The fixtures of their servers."""
 
 
-class Files:
+class Place:
+    """`base`: the URL of its top folder. `options`: what a plugin needs besides `path`."""
+
+    base: str
+    options: dict[str, Any]
+    _objects: Any
+
+    @property
+    def tables(self) -> dict[str, Any]:
+        """The options as plain values."""
+        return dict(msgspec.to_builtins(self.options))
+
+    def put(self, path: str, data: bytes) -> None:
+        self._objects.put(path, data)
+
+    def read_files(self, folder: str = "") -> dict[str, bytes]:
+        """Read all files below a folder, without our own code."""
+        paths = [meta["path"] for meta in self._objects.list(folder or None).collect()]
+        return {path.removeprefix(folder).lstrip("/"): bytes(self._objects.get(path).bytes()) for path in paths}
+
+    def download(self, folder: str, to: Path) -> None:
+        for name, data in self.read_files(folder).items():
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            (to / name).write_bytes(data)
+
+    def open_store(self, folder: str) -> Any:
+        return BucketStore(Bucket(f"{self.base}/{folder}", *self.options.values(), ""))  # type: ignore[call-arg]  # one
+
+    def _clear(self) -> None:
+        self._objects.delete([meta["path"] for meta in self._objects.list().collect()])
+
+
+class Files(Place):
     """The bucket `files`. `access`: the options of a plugin."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.access = S3(endpoint=url, access_key="me", secret_key="secret")
-        self._objects = open_bucket(url)
-        self._objects.delete([meta["path"] for meta in self._objects.list().collect()])
+        self.base, self.options, self._objects = "s3://files", {"s3": self.access}, open_bucket(url)
+        self._clear()
 
-    def put(self, path: str, data: bytes) -> None:
-        self._objects.put(path, data)
 
-    def open_store(self, folder: str) -> BucketStore:
-        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""))
+class Container(Place):
+    def __init__(self, url: str) -> None:
+        from obstore.store import AzureStore
+
+        self.base, self.options = "az://files", {"azure": Azure(account="acct", account_key=AZURE_KEY, endpoint=url)}
+        self._objects = AzureStore(
+            "files", account_name="acct", account_key=AZURE_KEY, endpoint=url, client_options={"allow_http": True}
+        )
+        self._clear()
+
+
+def open_place(request: pytest.FixtureRequest, name: str) -> Place:
+    kinds: dict[str, Any] = {"s3": Files, "azurite": Container}
+    place: Place = kinds[name](request.getfixturevalue(name))
+    return place
+
+
+@pytest.fixture(params=PLACES)
+def remote(request: pytest.FixtureRequest) -> Place:
+    return open_place(request, request.param)
 
 
 @pytest.fixture

@@ -288,7 +288,7 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
     if not isinstance(table, dict) or not (plugin := registry.find_plugin(KINDS[role], str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
-        if is_credential(key) or key.lower().endswith(("_key", "-key")):
+        if is_credential(key) or key.lower().endswith(("_key", "-key", "connection_string", "passphrase")):
             name = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
             name += "_2" * (name in draft.secrets)
             value, parent[key] = parent[key], {"secret": name}

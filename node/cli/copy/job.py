@@ -29,6 +29,7 @@ from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, fill_stream_name
+from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 
 MESH_KEYS = (
@@ -266,7 +267,8 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     # The same URL leads to another database through another SSH server or socket.
     connections = Secrets(None).list_connections().values()
     tunnel = next((info.ssh for info in connections if info.name == table.get("connection")), None)
-    route = (tunnel or "") + address.partition("socket=")[2] + str((table.get("s3") or {}).get("endpoint") or "")
+    store = table.get(get_store_option(address)) or {}
+    route = (tunnel or "") + address.partition("socket=")[2] + str(store.get("endpoint") or store.get("account") or "")
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
     schema = table.get("schema") or (find_default_schema(table) if table["plugin"] == "sql" else table.get("database"))

@@ -33,6 +33,9 @@ _ARGUMENT_REWRITES = [
     (r"to the connection \(--tls-ca\)", "as ?sslrootcert=FILE in a database URL, or to a connection as --tls-ca"),
     (r"\(--tls-cert and --tls-key\)", "(?sslcert=FILE&sslkey=FILE in a database URL, or `collect connections add`)"),
     (r"access_key and \S+ in the table s3", "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or ~/.aws/credentials"),
+    (r"the key, SAS token or connection string in the table azure", "AZURE_STORAGE_KEY or the other credential"),
+    (r"set account in the table azure", "set AZURE_STORAGE_ACCOUNT or AZURE_STORAGE_CONNECTION_STRING"),
+    (r"service_account_key in the table gcs", "GOOGLE_APPLICATION_CREDENTIALS"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (
         r"check the credentials of the task|if it wants a token, set the option headers",

@@ -14,6 +14,8 @@ from node.cli.local_connections import read_local_connections
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
+from plugins.files.stores.address import locate_server
+from plugins.files.stores.schemes import get_store_option
 from plugins.net import NetworkRules
 
 
@@ -49,8 +51,10 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
                 steps.append(f"Unless the mesh has it, add the connection: collect connections add {connection}")
             draft.table[role] = unbind_table(table)
             continue
-        url = table.get("url") or table.get("s3", {}).get("endpoint") or table.get("path", "")
-        host = "*.amazonaws.com" if url.startswith("s3:") else urlsplit(url).hostname
+        url = table.get("url") or table.get("path", "")
+        is_amazon = url.startswith("s3:") and not table.get("s3", {}).get("endpoint")
+        url = locate_server(url, table) if get_store_option(url) else url
+        host = "*.amazonaws.com" if is_amazon else urlsplit(url).hostname
         if private := _list_private_addresses(host) if host else []:
             setting = f"[network] allow = {private}".replace("'", '"')
             steps.append(f"Allow the address of {host} in node.toml, and restart the node: {setting}")

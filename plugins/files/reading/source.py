@@ -61,8 +61,9 @@ from plugins.files.reading.shards import (
     parse_shard_flags,
     pin_segment,
 )
-from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_location
+from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_location
 from plugins.files.stores.bucket import S3
+from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.compression import Compression, detect_codec, detect_codec_by_suffix
 from plugins.files.stores.inputs import (
     InputFile,
@@ -119,7 +120,8 @@ class FileOptions(PluginOptions, kw_only=True):
         str,
         about(
             "The file, below a root. Several files: use `*`, `?`, `[ ]` and `**`. Or an address such as "
-            "`s3://bucket/data/*.csv` or `https://example.org/data.csv`.",
+            "`s3://bucket/data/*.csv` or `https://example.org/data.csv`; also `az://`, `abfss://`, `gs://` and "
+            "`sftp://`.",
             "data/*.csv.gz",
         ),
     ]
@@ -147,9 +149,11 @@ class FileOptions(PluginOptions, kw_only=True):
         about("Headers of the requests, if `path` is a URL.", {"Authorization": {"secret": "FILES_TOKEN"}}),
     ] = {}
     s3: S3 | None = None
+    azure: Azure | None = None
+    gcs: Gcs | None = None
 
     def __post_init__(self) -> None:
-        check_address(self.path, ("s3", "https", "http"))
+        check_store(self, "https", "http")
         check_headers(self.headers)
         check_layouts(self.formats)
         if self.compression == "auto":
@@ -158,8 +162,7 @@ class FileOptions(PluginOptions, kw_only=True):
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.headers and not self.path.startswith(("http://", "https://")):
             yield report_ignored("headers", "unless path is an http or https URL")
-        if self.s3 is not None and not self.path.startswith("s3://"):
-            yield report_ignored("s3", "unless path begins with s3://")
+        yield from find_ignored_access(self)
         if self.member and not self._may_be_zip():
             yield report_ignored("member", "unless the file is a zip archive", 'set compression = "zip"')
         for name in self.formats.keys() - {usage.field} - self._list_parsed_fields():

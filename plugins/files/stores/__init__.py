@@ -4,7 +4,9 @@
     inputs        finds the files that a path matches, and the members of zip archives
     compression   detects how a file is compressed, and decompresses it
     charset       recodes text whose encoding is not based on ASCII, such as UTF-16
-    bucket        connects to an S3 bucket, and finds and reads its files
+    schemes       the URL schemes of the remote stores
+    bucket        connects to a bucket of S3, Azure or GCS, and finds and reads its files
+    clouds        the options and clients for Azure and GCS
     web           reads a file at a URL
     ranged        reads a remote file in blocks, with range requests
     store         the interface `FileStore` through which sinks write, and its implementation for a folder

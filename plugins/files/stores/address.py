@@ -1,18 +1,23 @@
-"""What the path of a file plugin names: files below a root, in a bucket, or at a URL."""
+"""What the path of a file plugin names: files below a root, in a remote store, or at a URL."""
 
 import re
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 from collect_node.plugin import PluginContext
-from collect_node.plugin.options import InvalidOption, check_url, require_package
+from collect_node.plugin.options import InvalidOption, OptionProblem, check_url, report_ignored, require_package
 from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network
 from plugins.files.stores.bucket_store import BucketStore
+from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.inputs import FileLocation, LocalFiles
+from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.files.stores.store import FileStore, FolderStore
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
 """The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
+_CONTAINER = re.compile(r"[a-z0-9$][a-z0-9-]{0,62}(@[a-z0-9]+(\.[a-z0-9-]+)*)?")
+ACCESS_TYPES: dict[str, Any] = {"s3": S3, "azure": Azure, "gcs": Gcs}
+"""The name of a table of options -> its type."""
 
 
 class PathOptions(Protocol):
@@ -37,14 +42,47 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
             f"begins with {scheme}://, which this plugin does not support",
             allowed=["a path below a root", *(f"{name}://" for name in schemes)],
         )
-    if scheme != "s3":
+    option, authority = get_store_option(path), rest.partition("/")[0]
+    if not option:
         check_url("path", path, schemes, "https://example.org/data.csv")
         return
-    if not _BUCKET.fullmatch(rest.partition("/")[0]):
-        raise InvalidOption(
-            "path", "names no bucket of letters, digits, . _ and -", remedy="write it as s3://bucket/folder"
-        )
-    require_package("path", "obstore", "s3")
+    if option == "azure" and not _CONTAINER.fullmatch(authority):
+        remedy = "write it as az://container/folder or abfss://container@account.dfs.core.windows.net/folder"
+        raise InvalidOption("path", "names no container of lower-case letters, digits and -", remedy=remedy)
+    if option != "azure" and not _BUCKET.fullmatch(authority):
+        remedy = f"write it as {scheme}://bucket/folder"
+        raise InvalidOption("path", "names no bucket of letters, digits, . _ and -", remedy=remedy)
+    require_package("path", "obstore", option)
+
+
+def check_store(options: PathOptions, *other_schemes: str) -> None:
+    """Raise InvalidOption unless the path is below a root, in any remote store, or has one of the other schemes."""
+    check_address(options.path, (*STORE_OPTIONS, *other_schemes))
+    if isinstance(access := resolve_access(options), Azure) and not (access.url or access.connection_string):
+        raise InvalidOption("azure", "names no storage account", remedy="set account in the table azure")
+
+
+def resolve_access(options: PathOptions) -> Any:
+    """Return the table of options for the store that the path names, with its defaults; None for other paths."""
+    if not (option := get_store_option(options.path)):
+        return None
+    access = getattr(options, option, None) or ACCESS_TYPES[option]()
+    return access.resolve_account(options.path) if isinstance(access, Azure) else access
+
+
+def locate_server(path: str, tables: Mapping[str, Any]) -> str:
+    """Return the URL of the server of a remote store. `tables`: the options of a plugin, as a task has them."""
+    option = get_store_option(path)
+    public = {name: value for name, value in tables.get(option, {}).items() if name in ("endpoint", "region", "account")}
+    access = ACCESS_TYPES[option](**public)
+    return str((access.resolve_account(path) if isinstance(access, Azure) else access).url)
+
+
+def find_ignored_access(options: PathOptions) -> Iterator[OptionProblem]:
+    for option in ACCESS_TYPES:
+        if getattr(options, option, None) is not None and option != get_store_option(options.path):
+            schemes = " or ".join(f"{scheme}://" for scheme, name in STORE_OPTIONS.items() if name == option)
+            yield report_ignored(option, f"unless path begins with {schemes}")
 
 
 def list_paths(options: PathOptions) -> tuple[str, ...]:
@@ -53,8 +91,8 @@ def list_paths(options: PathOptions) -> tuple[str, ...]:
 
 def list_hosts(options: PathOptions) -> list[str]:
     """Return the host that secrets go to."""
-    if options.path.startswith("s3://"):
-        return [(options.s3 or S3()).url]
+    if (access := resolve_access(options)) is not None:
+        return [access.url] if access.url else []
     return [options.path] if is_url(options.path) else []
 
 
@@ -62,16 +100,15 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
     """Open the store of a sink; see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
-    s3 = context.options.s3 or S3()
-    return BucketStore(Bucket(path, s3, await check_network(context, s3)))
+    access = resolve_access(context.options)
+    return BucketStore(Bucket(path, access, await check_network(context, access)))
 
 
 async def open_location(context: PluginContext) -> FileLocation:
     """Open the place where a source has its files. Raises CollectError if the node may not connect to it."""
     options = context.options
-    if options.path.startswith("s3://"):
-        s3 = options.s3 or S3()
-        return BucketFiles(options.path, s3, await check_network(context, s3))
+    if (access := resolve_access(options)) is not None:
+        return BucketFiles(options.path, access, await check_network(context, access))
     if is_url(options.path):
         from plugins.files.stores.web import WebFile  # few workers need it, and it takes long to load
 

@@ -1,33 +1,33 @@
-"""Reads source files from S3 and S3-compatible stores. Needs the extra `s3`."""
+"""Connects to a bucket of S3, Azure Blob Storage or Google Cloud Storage, and reads source files from it."""
 
 import contextlib
 import re
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import IO, TYPE_CHECKING, Annotated, Any
+from typing import IO, TYPE_CHECKING, Annotated, Any, ClassVar
 from urllib.parse import urlsplit
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
 from collect_node.plugin.hosts import parse_hosts
-from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
+from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
+from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
 from plugins.files.stores.ranged import open_range_reader
 from plugins.net import explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
-    from obstore.store import ClientConfig
+    from obstore.store import ClientConfig, S3Store
 
-SCHEME = "s3://"
 REQUEST_TIMEOUT = timedelta(seconds=60)
 """How long one request may take, and for how long a failed request is repeated."""
 _DEFAULT_REGION = "us-east-1"
 _WRONG_REGION_CODES = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
-_ERROR_BODY = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<]*)", re.DOTALL)
-_STATUS = re.compile(r"status code: (?P<status>\d+)")
+_ERROR_BODY = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<\n]*)", re.DOTALL)
+_STATUS = re.compile(r"(?:status |\()code: (?P<status>\d+)")
 
 
 class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -41,12 +41,14 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     secret_key: Annotated[Secret, about("The secret access key.", {"secret": "S3_KEY"})] = ""
     session_token: Annotated[Secret, about("The session token of a temporary key.", {"secret": "S3_TOKEN"})] = ""
 
+    noun: ClassVar[str] = "bucket"
+    delete_batch: ClassVar[int] = 1000
+    login_remedy: ClassVar[str] = "check access_key and secret_key in the table s3, and what that key may do"
+
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[\w-]*", self.region, re.ASCII):
             raise InvalidOption("region", "is not the name of a region", allowed="a name such as eu-central-1")
-        parts = check_url("endpoint", self.url, ("http", "https"), "https://s3.example.org")
-        if parts.query or parts.fragment or parts.username:
-            raise InvalidOption("endpoint", "must be a URL like https://s3.example.org, without a user or a query")
+        check_endpoint(self.url, "https://s3.example.org")
         if bool(self.access_key) != bool(self.secret_key):
             missing = "secret_key" if self.access_key else "access_key"
             raise InvalidOption(missing, "is missing; a key has two parts")
@@ -55,13 +57,34 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def url(self) -> str:
         return self.endpoint or f"https://s3.{self.region}.amazonaws.com"
 
+    def create_client(self, name: str, **settings: Any) -> "S3Store":
+        from obstore.store import S3Store
 
-async def check_network(context: PluginContext, options: S3) -> str:
+        keys: dict[str, Any] = {"skip_signature": True}
+        if self.access_key:
+            # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
+            credentials = {
+                "access_key_id": self.access_key,
+                "secret_access_key": self.secret_key,
+                "token": self.session_token or None,
+                "expires_at": None,
+            }
+            keys = {"credential_provider": lambda: credentials}
+        keys["aws_endpoint_url_s3"] = self.url  # the variable of this name overrides `endpoint`
+        return S3Store(name, endpoint=self.url, region=self.region, **settings, **keys)
+
+
+BucketOptions = S3 | Azure | Gcs
+
+
+async def check_network(context: PluginContext, options: BucketOptions) -> str:
     """Return the checked IP address of a store without TLS. Raises Permanent if the node may not connect to it.
 
     With TLS it returns "": obstore cannot connect to an address separately from the host name, and the certificate
     authenticates the server.
     """
+    if isinstance(options, Azure):
+        options.check_credentials()
     parts, (host,) = urlsplit(options.url), parse_hosts(options.url)
     if parts.scheme == "http":
         return await resolve_host(context.network, host, parts.port or 80)
@@ -93,35 +116,27 @@ def _pin_to_endpoint(url: str, address: str) -> "ClientConfig":
 
 
 class Bucket:
-    """A connection. `name`: the bucket. `store`: the client of obstore."""
+    """A connection. `name`: the bucket. `base`: its URL. `path`: what follows. `store`: the client of obstore."""
 
-    def __init__(self, path: str, options: S3, address: str) -> None:
-        from obstore.store import S3Store
+    copies_later = False
+    """Whether the store may answer a request to copy an object before it has made the copy."""
+    delete_batch = 1000
+    """The most objects that one request deletes."""
 
-        self.name, _, self.path = path.removeprefix(SCHEME).partition("/")
-        self._region, self._where = options.region, f"bucket {self.name!r} at {options.url}"
-        keys: dict[str, Any] = {"skip_signature": True}
-        if options.access_key:
-            # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
-            credentials = {
-                "access_key_id": options.access_key,
-                "secret_access_key": options.secret_key,
-                "token": options.session_token or None,
-                "expires_at": None,
-            }
-            keys = {"credential_provider": lambda: credentials}
-        keys["aws_endpoint_url_s3"] = options.url  # the variable of this name overrides `endpoint`
-        self.store = S3Store(
+    def __init__(self, path: str, options: BucketOptions, address: str) -> None:
+        scheme, _, rest = path.partition("://")
+        authority, _, self.path = rest.partition("/")
+        self.name, self.base = authority.partition("@")[0], f"{scheme}://{authority}/"
+        self._options, self._where = options, f"{options.noun} {self.name!r} at {options.url}"
+        self.copies_later, self.delete_batch = isinstance(options, Azure), options.delete_batch
+        self.store = options.create_client(
             self.name,
-            endpoint=options.url,
-            region=options.region,
             client_options={
                 **_pin_to_endpoint(options.url, address),
                 "timeout": REQUEST_TIMEOUT,
                 "connect_timeout": timedelta(seconds=10),
             },
             retry_config={"max_retries": 4, "retry_timeout": REQUEST_TIMEOUT},
-            **keys,
         )
 
     def open_object(self, meta: "ObjectMeta") -> IO[bytes]:
@@ -154,17 +169,17 @@ class Bucket:
         match, body = _STATUS.search(text), _ERROR_BODY.search(text)
         status = match["status"] if match else ""
         code, message = (body["code"], body["message"].strip()) if body else ("", "")
-        if code == "NoSuchBucket":
-            return Permanent(f"{self._where}: there is no such bucket; check its name and the endpoint", code="bucket")
-        if code in _WRONG_REGION_CODES or "configured region" in text:
-            region = f"the bucket is not in the region {self._region!r}"
+        if code in ("NoSuchBucket", "ContainerNotFound"):
+            problem = f"there is no such {self._options.noun}; check its name and the endpoint"
+            return Permanent(f"{self._where}: {problem}", code="bucket")
+        if isinstance(self._options, S3) and (code in _WRONG_REGION_CODES or "configured region" in text):
+            region = f"the bucket is not in the region {self._options.region!r}"
             return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
             return build_file_changed_error(self._where, "a file has changed")
         if status in ("401", "403"):
-            remedy = "check access_key and secret_key in the table s3, and what that key may do"
             detail = f" ({message})" if message else ""
-            return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access")
+            return Permanent(f"{self._where}: access is refused{detail}; {self._options.login_remedy}", code="access")
         if status and status != "404":
             error_type = Retryable if status >= "500" else Permanent
             return error_type(f"{self._where}: the store answers {status} {message}".rstrip(), code="store")
@@ -175,7 +190,7 @@ class Bucket:
 class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
-    def __init__(self, path: str, options: S3, address: str = "") -> None:
+    def __init__(self, path: str, options: BucketOptions, address: str = "") -> None:
         self._path, self._bucket = path, Bucket(path, options, address)
         self._pattern = self._bucket.path
         self._prefix = get_fixed_prefix(self._pattern)
@@ -191,6 +206,11 @@ class BucketFiles(FileLocation):
         hint = suggest_similar_name(self._pattern, (meta["path"] for meta in siblings))
         raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
 
+    def list_names(self, limit: int) -> list[str]:
+        with self._bucket.translate_errors():
+            page = next(iter(self._bucket.store.list(self._prefix or None, chunk_size=limit)), [])
+        return [meta["path"].removeprefix(self._prefix) for meta in page]
+
     def _list_matching_objects(self) -> list[StoredFile]:
         with self._bucket.translate_errors():
             metas = [meta for page in self._bucket.store.list(self._prefix, chunk_size=1000) for meta in page]
@@ -199,7 +219,7 @@ class BucketFiles(FileLocation):
         return [self._describe_object(meta) for meta in matching]
 
     def find_file(self, name: str) -> StoredFile | None:
-        path = name.removeprefix(f"{SCHEME}{self._bucket.name}/")
+        path = name.removeprefix(self._bucket.base)
         with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
             return self._describe_object(self._bucket.store.head(path))
         return None
@@ -207,7 +227,7 @@ class BucketFiles(FileLocation):
     def _describe_object(self, meta: "ObjectMeta") -> StoredFile:
         changed = meta["last_modified"].timestamp()
         return StoredFile(
-            name=f"{SCHEME}{self._bucket.name}/{meta['path']}",
+            name=self._bucket.base + meta["path"],
             label=meta["path"].removeprefix(self._prefix),
             size=meta["size"],
             version=meta["e_tag"] or str(changed),

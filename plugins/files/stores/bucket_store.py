@@ -6,12 +6,13 @@ A folder exists if it has an object; `make_folder` creates one with the name FOL
 
 import contextlib
 import tempfile
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import IO
+from typing import IO, Protocol
 
-from collect_node.plugin import Permanent
-from plugins.files.stores.bucket import Bucket
+from collect_node.plugin import Permanent, Retryable
+from plugins.files.stores.bucket import REQUEST_TIMEOUT, Bucket
 from plugins.files.stores.inputs import MAX_PARALLEL_REQUESTS
 from plugins.files.stores.store import FileStore
 
@@ -154,6 +155,8 @@ class BucketStore(FileStore):
             if self._fetch_size(name) is None:  # SeaweedFS answers 400 if the source is missing
                 return False
             raise
+        if self._bucket.copies_later:
+            self._await_copy(name, to)
         if self._listing is not None:
             self._update_listing(to, self.get_size(name) or 0)
         self.remove_files([name])
@@ -161,8 +164,7 @@ class BucketStore(FileStore):
 
     def remove_files(self, names: Iterable[str]) -> None:
         if removed := list(filter(None, names)):
-            with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
-                self._bucket.store.delete([self._prefix + name for name in removed])
+            self._delete_objects([self._prefix + name for name in removed])
         for name in removed:
             self._cache.pop(name, None)
             if self._listing is not None:
@@ -172,10 +174,26 @@ class BucketStore(FileStore):
         names = self.list_tree(folder)
         self.remove_files(names)
         # Some stores, such as SeaweedFS, have real folders and keep listing the empty ones.
-        self.remove_files(sorted({folder, *(name.rpartition("/")[0] for name in names)}, reverse=True))
+        with contextlib.suppress(Permanent):  # another node may write into one
+            self.remove_files(sorted({folder, *(name.rpartition("/")[0] for name in names)}, reverse=True))
 
     def close(self) -> None:
         """Do nothing: the client has no state."""
+
+    def _delete_objects(self, paths: list[str]) -> None:
+        """Delete with one request at a time. If Azure or GCS misses an object, obstore drops its further requests."""
+        size = self._bucket.delete_batch
+        for start in range(0, len(paths), size):
+            with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
+                self._bucket.store.delete(paths[start : start + size])
+
+    def _await_copy(self, name: str, to: str) -> None:
+        """Wait until a copy is complete. Until then it is empty, and removing the original would lose the data."""
+        deadline = time.monotonic() + REQUEST_TIMEOUT.total_seconds()
+        while self._fetch_size(to) == 0 and self._fetch_size(name):
+            if time.monotonic() > deadline:
+                raise Retryable(f"the store has not finished copying {name} to {to}", code="store")
+            time.sleep(0.2)
 
     def _get_listing(self, name: str) -> BucketListing | None:
         """Return the cached listing, if it covers this file or folder."""
@@ -211,10 +229,14 @@ class BucketStore(FileStore):
             return {meta["path"].removeprefix(self._prefix): meta["size"] for page in pages for meta in page}
 
 
+class Uploader(Protocol):
+    def upload_file(self, name: str, file: IO[bytes]) -> None: ...
+
+
 class NewObject:
     """An object that is being written. It stays in a local file until it is finished."""
 
-    def __init__(self, store: BucketStore, name: str) -> None:
+    def __init__(self, store: Uploader, name: str) -> None:
         self._store, self._name = store, name
         self._file = tempfile.TemporaryFile()  # noqa: SIM115 -- `finish` or `discard` closes it
 

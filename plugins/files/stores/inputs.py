@@ -66,6 +66,10 @@ class FileLocation(Protocol):
     def find_file(self, name: str) -> StoredFile | None:
         """Find one file by name. Returns None if it no longer exists."""
 
+    def list_names(self, limit: int) -> list[str]:  # noqa: ARG002 -- for remote stores
+        """List up to about `limit` files below the fixed folders of the path, to test a connection."""
+        return []
+
     def close(self) -> None:
         """Release what the location holds. By default it holds nothing."""
         return

@@ -49,8 +49,9 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_store
+from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
+from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.store import FolderStore, NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
@@ -98,8 +99,8 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     path: Annotated[
         str,
         about(
-            "A folder for this task alone, below a root or as `s3://bucket/folder`. A path that ends like a file, such "
-            "as `out/sales.csv`, makes one file.",
+            "A folder for this task alone, below a root or at an address such as `s3://bucket/folder`; also `az://`, "
+            "`abfss://`, `gs://` and `sftp://`. A path that ends like a file, such as `out/sales.csv`, makes one file.",
             "out/weather",
         ),
     ]
@@ -120,15 +121,16 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     ] = False
 
     s3: S3 | None = None
+    azure: Azure | None = None
+    gcs: Gcs | None = None
     format: ClassVar[str]
 
     def __post_init__(self) -> None:
-        check_address(self.path, ("s3",))
+        check_store(self)
         check_partition(self.partition)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.s3 is not None and not self.path.startswith("s3://"):
-            yield report_ignored("s3", "unless path begins with s3://")
+        yield from find_ignored_access(self)
         if self.partition and self.path.lower().endswith(SUFFIXES[self.format]):
             yield report_ignored("partition", "if path names a single file", "name a folder in path")
         if self.compact and self.path.lower().endswith(SUFFIXES[self.format]):

@@ -20,12 +20,12 @@ from plugins.files.stores.bucket import S3
 from plugins.option_decoding import OptionErrors, decode_options
 from tests.contracts import test_sources as contract
 from tests.contracts.test_sources import encode_csv, requests
-from tests.plugins.buckets import Files, bucket
+from tests.plugins.buckets import Files, Place, bucket, remote
 from tests.plugins.files.test_file_results import write_runs as write
 from tests.plugins.http_server import FakeApi, serve_api
 from tests.plugins.sample_data import make_request, read_published_jsonl
 
-__all__ = ["bucket"]
+__all__ = ["bucket", "remote"]
 
 ROWS = [{"id": str(number), "town": f"Köln {number}"} for number in range(3000)]
 CSV = "".join(["id,town\n", *(f"{row['id']},{row['town']}\n" for row in ROWS)]).encode()
@@ -77,15 +77,15 @@ async def collect_records(kind: Any, web_of: FakeApi | None = None, request: Any
         await source.shutdown()
 
 
-async def test_a_pattern_selects_the_objects_to_read(bucket: Files) -> None:
-    bucket.put("sales/2024/a.csv", CSV)
-    bucket.put("sales/2024/b ü.csv.gz", gzip.compress(b"id,town\n-1,Ulm\n"))
-    bucket.put("sales/.hidden.csv", b"id,town\n0,no\n")
-    bucket.put("sales/notes.txt", b"no")
+async def test_a_pattern_selects_the_objects_to_read(remote: Place) -> None:
+    remote.put("sales/2024/a.csv", CSV)
+    remote.put("sales/2024/b ü.csv.gz", gzip.compress(b"id,town\n-1,Ulm\n"))
+    remote.put("sales/.hidden.csv", b"id,town\n0,no\n")
+    remote.put("sales/notes.txt", b"no")
     records = await collect_records(
         CsvSource,
-        path="s3://files/sales/**/*.csv*",
-        s3=bucket.access,
+        path=f"{remote.base}/sales/**/*.csv*",
+        **remote.options,
         file_field="file",
         request=make_request(hints={"shards": 4}),
     )
@@ -105,22 +105,22 @@ async def test_an_unknown_access_key_is_explained(bucket: Files) -> None:
         await collect_records(CsvSource, path="s3://files/*.csv", s3=unknown)
 
 
-async def test_an_object_replaced_during_the_run_is_an_error(bucket: Files) -> None:
-    bucket.put("a.csv", CSV)
+async def test_an_object_replaced_during_the_run_is_an_error(remote: Place) -> None:
+    remote.put("a.csv", CSV)
     source = CsvSource()
-    await source.initialize(make_context(CsvSource.Options(path="s3://files/a.csv", s3=bucket.access)))
+    await source.initialize(make_context(CsvSource.Options(path=f"{remote.base}/a.csv", **remote.options)))
     plan = (await source.plan(make_request()))[0]
-    bucket.put("a.csv", CSV + b"1,Ulm\n")
+    remote.put("a.csv", CSV + b"1,Ulm\n")
     with pytest.raises(Permanent, match="have changed since the run was planned"):
         [batch async for batch in source.collect(CollectContext(request=make_request(), shard=plan))]
 
 
 @requests
-async def test_remote_sources_meet_the_contract(bucket: Files, name: str) -> None:
-    bucket.put("a.csv", encode_csv(contract.ROWS[:20]))
-    bucket.put("b.csv.gz", gzip.compress(encode_csv(contract.ROWS[20:])))
+async def test_remote_sources_meet_the_contract(remote: Place, name: str) -> None:
+    remote.put("a.csv", encode_csv(contract.ROWS[:20]))
+    remote.put("b.csv.gz", gzip.compress(encode_csv(contract.ROWS[20:])))
     request, expected = contract.REQUESTS[name]
-    options = CsvSource.Options(path="s3://files/*.csv*", s3=bucket.access)
+    options = CsvSource.Options(path=f"{remote.base}/*.csv*", **remote.options)
     await check_source(CsvSource, options, request=request, expected=expected, sizes=(7, 1000))
     async with serve_api() as site:
         site.handler = make_file_handler(encode_csv(contract.ROWS), ETag='"1"')
@@ -133,14 +133,14 @@ async def test_remote_sources_meet_the_contract(bucket: Files, name: str) -> Non
 # ---- writing into a bucket
 
 
-def make_bucket_target(bucket: Files, base: Path) -> Callable[[str], SinkTarget]:
+def make_bucket_target(remote: Place, base: Path) -> Callable[[str], SinkTarget]:
     """Folders of the bucket `files`. `base`: a folder for copies."""
 
     def target(name: str) -> SinkTarget:
-        options = JsonlSink.Options(path=f"s3://files/{name}", s3=bucket.access)
+        options = JsonlSink.Options(path=f"{remote.base}/{name}", **remote.options)
 
         def stored() -> list[Record]:
-            store = bucket.open_store(name)
+            store = remote.open_store(name)
             (base / name).mkdir(exist_ok=True)
             for file in store.list_files():
                 (base / name / file).write_bytes(store.read_file(file) or b"")
@@ -151,18 +151,18 @@ def make_bucket_target(bucket: Files, base: Path) -> Callable[[str], SinkTarget]
     return target
 
 
-async def test_a_sink_in_a_bucket_meets_the_contract(bucket: Files, tmp_path: Path) -> None:
-    await check_sink(JsonlSink, make_bucket_target(bucket, tmp_path), seeds=3)
+async def test_a_sink_in_a_bucket_meets_the_contract(remote: Place, tmp_path: Path) -> None:
+    await check_sink(JsonlSink, make_bucket_target(remote, tmp_path), seeds=3)
 
 
-async def test_a_bucket_takes_single_files_and_partitions(bucket: Files, tmp_path: Path) -> None:
+async def test_a_bucket_takes_single_files_and_partitions(remote: Place, tmp_path: Path) -> None:
     rows = [{"id": number, "town": town} for number, town in enumerate(["Ulm", "Bonn", "Ulm"])]
-    await write(tmp_path, CsvSink, rows, rows[:1], path="s3://files/out/towns.csv", s3=bucket.access)
-    records = await collect_records(CsvSource, path="s3://files/out/*.csv", s3=bucket.access)
+    await write(tmp_path, CsvSink, rows, rows[:1], path=f"{remote.base}/out/towns.csv", **remote.options)
+    records = await collect_records(CsvSource, path=f"{remote.base}/out/*.csv", **remote.options)
     assert sorted(row["id"] for row in records) == ["0", "0", "1", "2"]
-    await write(tmp_path, JsonlSink, rows, path="s3://files/towns", partition=["town"], s3=bucket.access)
+    await write(tmp_path, JsonlSink, rows, path=f"{remote.base}/towns", partition=["town"], **remote.options)
     records = await collect_records(
-        JsonlSource, path="s3://files/towns/**/*.jsonl", s3=bucket.access, file_field="file"
+        JsonlSource, path=f"{remote.base}/towns/**/*.jsonl", **remote.options, file_field="file"
     )
     assert sorted((row["id"], row["file"].partition("/")[0]) for row in records) == [
         (0, "town=Ulm"),
@@ -171,9 +171,9 @@ async def test_a_bucket_takes_single_files_and_partitions(bucket: Files, tmp_pat
     ]
 
 
-def test_a_file_counts_as_created_if_only_the_answer_was_lost(bucket: Files) -> None:
-    store = bucket.open_store("x")
-    bucket.put("x/a", b"mine")
+def test_a_file_counts_as_created_if_only_the_answer_was_lost(remote: Place) -> None:
+    store = remote.open_store("x")
+    remote.put("x/a", b"mine")
     assert store.create_exclusive("a", b"mine")
     assert not store.create_exclusive("a", b"yours")
 
@@ -306,7 +306,7 @@ async def test_a_web_page_is_no_table(site: FakeApi) -> None:
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("gs://files/a.csv", "begins with gs://, which this plugin does not support"),
+        ("ftp://files/a.csv", "begins with ftp://, which this plugin does not support"),
         ("s3:///a.csv", "names no bucket"),
         ("https://me:secret@example.org/a.csv", "contains a password"),
     ],

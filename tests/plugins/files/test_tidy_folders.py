@@ -38,7 +38,7 @@ from plugins.files.stores.store import FolderStore
 from plugins.files.writing import manifest, merging
 from plugins.files.writing.commits import list_run_folders
 from plugins.files.writing.manifest import MANIFEST_FILE
-from tests.plugins.buckets import Files
+from tests.plugins.buckets import PLACES, Place, open_place
 from tests.plugins.files.test_file_sinks import make_batch, make_sink
 from tests.plugins.sample_data import read_manifest
 
@@ -63,11 +63,11 @@ def make_rows(ids: Any) -> list[dict[str, Any]]:
 class Task:
     """Does with a sink what the node does. `bucket`: the sink writes there, and is copied to `base` to be read."""
 
-    def __init__(self, base: Path, kind: Any = JsonlSink, bucket: Files | None = None, **options: Any) -> None:
+    def __init__(self, base: Path, kind: Any = JsonlSink, bucket: Place | None = None, **options: Any) -> None:
         self.base, self.kind, self.bucket, self.options = base, kind, bucket, {"path": "out", **options}
         self.path = base / self.options["path"]
         if bucket is not None:
-            self.options |= {"path": f"s3://files/{base.name}/{self.options['path']}", "s3": bucket.access}
+            self.options |= {"path": f"{bucket.base}/{base.name}/{self.options['path']}", **bucket.options}
 
     async def call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
         sink = await make_sink(self.base, self.kind, **self.options)
@@ -108,11 +108,8 @@ class Task:
 
     def list_files(self) -> list[str]:
         if self.bucket is not None:
-            store = self.bucket.open_store(self.base.name)
             shutil.rmtree(self.base, ignore_errors=True)
-            for name in store.list_tree(""):
-                (self.base / name).parent.mkdir(parents=True, exist_ok=True)
-                (self.base / name).write_bytes(store.read_file(name) or b"")
+            self.bucket.download(self.base.name, self.base)
         return sorted(str(path.relative_to(self.base)) for path in self.base.rglob("*") if path.is_file())
 
     def list_visible_files(self) -> list[str]:
@@ -163,15 +160,15 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "RUNS_PER_PAGE", 2)
 
 
-@pytest.fixture(params=["disk", pytest.param("bucket", marks=pytest.mark.slow)])
-def place(request: pytest.FixtureRequest) -> Files | None:
-    return Files(request.getfixturevalue("s3")) if request.param == "bucket" else None
+@pytest.fixture(params=["disk", *PLACES])
+def place(request: pytest.FixtureRequest) -> Place | None:
+    return None if request.param == "disk" else open_place(request, request.param)
 
 
 # ---- cost
 
 
-async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Files | None) -> None:
+async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Place | None) -> None:
     task = Task(tmp_path, bucket=place)
     await task.run(0, [1, 2, 3])
     files, listed = task.list_files(), (task.path / "_manifest.json").read_bytes()
@@ -303,7 +300,7 @@ async def test_compaction_may_be_turned_on_later(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("_small_pages")
-async def test_old_runs_are_still_known(tmp_path: Path, place: Files | None) -> None:
+async def test_old_runs_are_still_known(tmp_path: Path, place: Place | None) -> None:
     task = Task(tmp_path, bucket=place)
     zombie, _ = await task.open_shard(1)
     await zombie.write(make_batch(make_rows([99]), None, 1))
@@ -394,7 +391,7 @@ SCENARIOS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 }
 
 
-async def prepare_run(base: Path, place: Files | None, scenario: str) -> tuple[Task, dict[str, Any]]:
+async def prepare_run(base: Path, place: Place | None, scenario: str) -> tuple[Task, dict[str, Any]]:
     """Publish two runs, and commit the two shards of a third."""
     options, how = SCENARIOS[scenario]
     task = Task(base, bucket=place, **options)
@@ -406,7 +403,7 @@ async def prepare_run(base: Path, place: Files | None, scenario: str) -> tuple[T
     return task, how
 
 
-def list_fault_points(place: Files | None, scenario: str) -> Iterator[int]:
+def list_fault_points(place: Place | None, scenario: str) -> Iterator[int]:
     """A bucket is slow, so each scenario takes every fifth point there."""
     return itertools.count(list(SCENARIOS).index(scenario), 5) if place else itertools.count()
 
@@ -428,7 +425,7 @@ async def crash_during(action: Any, at: int) -> bool:
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
-async def test_a_publish_may_die_at_any_change(tmp_path: Path, place: Files | None, scenario: str) -> None:
+async def test_a_publish_may_die_at_any_change(tmp_path: Path, place: Place | None, scenario: str) -> None:
     for at in list_fault_points(place, scenario):
         task, how = await prepare_run(tmp_path / str(at), place, scenario)
         if not await crash_during(task.publish(2, "01", records=3, **how), at):
@@ -457,7 +454,7 @@ async def test_an_erasure_may_die_at_any_change(tmp_path: Path, scenario: str) -
 
 @pytest.mark.usefixtures("_small_pages")
 @pytest.mark.parametrize("scenario", SCENARIOS)
-async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: Files | None, scenario: str) -> None:
+async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: Place | None, scenario: str) -> None:
     """While it publishes one shard, another node publishes the whole run, and then two more runs."""
 
     async def overtake(task: Task, how: dict[str, Any]) -> None:
