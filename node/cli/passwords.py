@@ -372,13 +372,13 @@ def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) ->
     }
     if given.keys() & secrets.keys():
         return given
-    found = {} if has_secret else dict([(name, value) for name, value in secrets.items() if value][:1])
-    if "connection_string" not in found:
+    credential = {} if has_secret else dict([(name, value) for name, value in secrets.items() if value][:1])
+    if "connection_string" not in credential:
         account = "" if "@" in url else get("AZURE_STORAGE_ACCOUNT") or get("AZURE_STORAGE_ACCOUNT_NAME")
         endpoint = get("AZURE_STORAGE_SERVICE_ENDPOINT") or get("AZURE_STORAGE_ENDPOINT")
-        return {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value} | found | given
+        return {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value} | credential | given
     try:
-        azure = Azure(connection_string=found["connection_string"]).resolve_account(url)
+        azure = Azure(connection_string=credential["connection_string"]).resolve_account(url)
     except InvalidOption as error:
         raise UsageError(f"AZURE_STORAGE_CONNECTION_STRING: {error.field} {error.message}") from None
     return {name: value for name, value in msgspec.structs.asdict(azure).items() if value} | given

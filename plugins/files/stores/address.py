@@ -73,7 +73,9 @@ def resolve_access(options: PathOptions) -> Any:
 def locate_server(path: str, tables: Mapping[str, Any]) -> str:
     """Return the URL of the server of a remote store. `tables`: the options of a plugin, as a task has them."""
     option = get_store_option(path)
-    public = {name: value for name, value in tables.get(option, {}).items() if name in ("endpoint", "region", "account")}
+    public = {
+        name: value for name, value in tables.get(option, {}).items() if name in ("endpoint", "region", "account")
+    }
     access = ACCESS_TYPES[option](**public)
     return str((access.resolve_account(path) if isinstance(access, Azure) else access).url)
 

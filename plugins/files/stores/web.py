@@ -21,7 +21,7 @@ import aiohttp
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from plugins.files.stores.inputs import StoredFile, build_file_changed_error
+from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
@@ -42,7 +42,7 @@ _SAFE_HEADERS = ("Accept-Encoding", "Range")
 _CONTENT_RANGE = re.compile(r"bytes 0-\d+/(\d+)")
 
 
-class WebFile:
+class WebFile(FileLocation):
     def __init__(self, path: str, headers: Mapping[str, str], context: PluginContext) -> None:
         assert context.http is not None, "this host has no HTTP"
         self._url, self._headers = URL(path), {**headers, "Accept-Encoding": "identity"}

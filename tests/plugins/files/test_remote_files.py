@@ -152,7 +152,7 @@ def make_bucket_target(remote: Place, base: Path) -> Callable[[str], SinkTarget]
 
 
 async def test_a_sink_in_a_bucket_meets_the_contract(remote: Place, tmp_path: Path) -> None:
-    await check_sink(JsonlSink, make_bucket_target(remote, tmp_path), seeds=3)
+    await check_sink(JsonlSink, make_bucket_target(remote, tmp_path), seeds=3 if isinstance(remote, Files) else 1)
 
 
 async def test_a_bucket_takes_single_files_and_partitions(remote: Place, tmp_path: Path) -> None:

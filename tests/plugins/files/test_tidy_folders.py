@@ -1,12 +1,14 @@
 """Folders over many runs: what they cost, what is merged, and that no crash or race loses or repeats a record.
 
-DuckDB reads the folders. Faults are injected at each call of the store, on a disk and in a bucket.
+DuckDB reads the folders. Faults are injected at each call of the store, on a disk and in a bucket. With
+ALL_PLACES=1 in the environment they are also injected in Azurite and over SFTP, which takes minutes.
 """
 
 import asyncio
 import contextlib
 import itertools
 import json
+import os
 import random
 import shutil
 from collections import Counter
@@ -160,7 +162,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manifest, "RUNS_PER_PAGE", 2)
 
 
-@pytest.fixture(params=["disk", *PLACES])
+@pytest.fixture(params=["disk", *(PLACES if os.environ.get("ALL_PLACES") else PLACES[:1])])
 def place(request: pytest.FixtureRequest) -> Place | None:
     return None if request.param == "disk" else open_place(request, request.param)
 
