@@ -48,7 +48,7 @@ def check_streams(
             if source.captures_changes and _writes_into_source(spec.source, table):
                 remedy = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
                 problems.add(pointer, "would write into the tables that the task follows", remedy=remedy)
-            if separate and source.captures_changes and sink.routes_changes and not is_file:
+            if separate and source.captures_changes and sink.routes_changes and not (is_file or sink.mirrors_changes):
                 _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, _MIXED, remedy=remedy)

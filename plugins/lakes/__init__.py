@@ -6,6 +6,8 @@
     state     the positions and the commits that a task keeps next to its table
     staging   turns batches into Parquet files
     merging   turns staged files into a table commit: upserts, deletes, wider types and compaction
+    publishing  decides on the commits of a task, and carries them out exactly once
+    copies    reads a table back and repairs it
 
-Only `staging` and `merging` import pyarrow.
+The last four import pyarrow, so only workers import them.
 """

@@ -1,15 +1,384 @@
-"""The base class of the sinks for lake tables."""
+"""The base class of the sinks for lake tables.
 
-from typing import Any, ClassVar, TypeVar
+A shard writes its rows as data files that the table does not list yet, and commits their names with its position.
+Publishing adds the files of all shards in one table commit; see `publishing`. A source of changes has no such end, so
+each of its commits goes on to the tables at once. A load of a mirror stays staged until its swap.
+"""
 
-from collect_node.plugin import Sink
-from plugins.lakes.table import LakeSinkOptions, LakeTable
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeVar
 
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Columns,
+    Field,
+    Permanent,
+    Position,
+    PositionMoved,
+    RunSummary,
+    Schema,
+    Sink,
+    SinkContext,
+    SinkHistory,
+    types,
+)
+from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node.plugin.data import SinkContent
+from plugins.files.formats.parquet_columns import parse_columns
+from plugins.files.stores import address
+from plugins.files.stores.store import translate_disk_errors
+from plugins.files.writing.history import JOURNAL_TABLE
+from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
+from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable
+from plugins.positions import is_same_position
+from plugins.runs import rank_run
+
+if TYPE_CHECKING:
+    from plugins.lakes.publishing import TablePublisher
+    from plugins.lakes.staging import RowBuffer
+
+MAX_BUFFERED_BYTES = 64 << 20
+"""Rows in memory, for all tables. More make larger files."""
 OptionsT = TypeVar("OptionsT", bound=LakeSinkOptions)
+Result = TypeVar("Result")
 
 
 class LakeSink(Sink[OptionsT]):
-    """A subclass sets `table_class`, and adds to `stream_options` if further options may contain `{stream}`."""
+    """A subclass sets `table_class`. The node replaces `{stream}` in all options."""
 
     table_class: ClassVar[type[LakeTable[Any]]]
-    stream_options: ClassVar[tuple[str, ...]] = ("path",)
+    modes = frozenset({"append", "replace", "upsert"})
+    typed = mirrors_changes = routes_changes = True
+    operational_options = frozenset({"compact_files", "retention_days"})
+
+    def __init__(self) -> None:
+        self._create_sink: Callable[[str], Awaitable[Any]] | None = None
+        self._tables: dict[str, LakeTable[Any]] = {}
+        self._task = ""
+        self._buffers: dict[tuple[str, str], RowBuffer] = {}
+        """By table and load."""
+        self._actions: list[tuple[str, ChangeStep]] = []
+        """The loads that begin or end with the next commit."""
+        self._records = 0
+
+    @classmethod
+    async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Self | None:
+        if is_shared:
+            return None
+        sink: Self = await create_sink(JOURNAL_TABLE)
+        sink._create_sink = create_sink
+        return sink
+
+    @staticmethod
+    def list_paths(options: OptionsT) -> Sequence[str]:
+        return address.list_paths(options)
+
+    @staticmethod
+    def list_hosts(options: OptionsT) -> Iterable[str]:
+        return address.list_hosts(options)
+
+    @classmethod
+    def choose_column(cls, options: OptionsT, field: Field) -> Field:
+        named = options.types.get(field.name)
+        return Field(field.name, cls.table_class.choose_type(types.parse_type(named) if named else field.type))
+
+    async def _run(self, function: Callable[..., Result], *arguments: Any) -> Result:
+        with translate_disk_errors(self.options.path):
+            return await asyncio.to_thread(function, *arguments)
+
+    async def _open_table(self, name: str) -> LakeTable[Any]:
+        if name not in self._tables:
+            context = (await self._create_sink(name)).context if name and self._create_sink else self.context
+            self._tables[name] = await self.table_class.open(context, name_writer(self._task))
+        return self._tables[name]
+
+    async def _open_task(self, task: str) -> "TablePublisher":
+        from plugins.lakes.publishing import TablePublisher
+
+        if task != self._task:
+            self._task, self._tables = task, {}
+        loop = asyncio.get_running_loop()
+
+        def get_table(name: str) -> LakeTable[Any]:
+            return self._tables.get(name) or asyncio.run_coroutine_threadsafe(self._open_table(name), loop).result()
+
+        return TablePublisher(TaskFolder((await self._open_table("")).store, task), get_table)
+
+    async def _read_state(self, task: str) -> TaskState:
+        return await self._run((await self._open_task(task)).folder.state.read)
+
+    async def _update_state(self, task: str, change: Callable[[TaskState], TaskState]) -> None:
+        await self._run((await self._open_task(task)).folder.state.update, change)
+
+    def _name_table(self, stream: str) -> str:
+        return stream if self._create_sink else ""
+
+    # ---- a shard
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        self._shard, self._publisher = context, await self._open_task(context.task)
+        self._is_mirror = context.changes and context.mode == "upsert"
+        self._state = await self._read_state(context.task)
+        if context.changes and self._state.log.generation == context.generation:
+            self._state = await self._run(self._publisher.finish_commits)
+        folder = self._publisher.folder
+        self._file = folder.open_shard(folder.locate_run(context.generation, context.run), context.shard)
+        self._stored = self._select_log(self._state) if context.changes else await self._run(self._file.read)
+        return Checkpoint(self._stored.position, self._stored.records, self._stored.max_cursor)
+
+    def _select_log(self, state: TaskState) -> ShardState:
+        """Return the checkpoint of this run. It continues the loads of the run before."""
+        log, own = state.log, (self._shard.generation, self._shard.run)
+        if log.run and rank_run(log.generation, log.run) > rank_run(*own):
+            raise Permanent(f"run {self._shard.run} was superseded by run {log.run}", code="superseded")
+        return log if (log.generation, log.run) == own else ShardState(tables=log.tables)
+
+    async def _get_buffer(self, batch: Batch) -> "RowBuffer":
+        from plugins.lakes.publishing import load_writable
+        from plugins.lakes.staging import RowBuffer
+
+        shard, name, load = self._shard, self._name_table(batch.stream), (batch.change or ChangeStep()).load
+        load = load if self._is_mirror else ""
+        if (name, load) not in self._buffers:
+            snapshot = await self._run(load_writable, table := await self._open_table(name))
+            stored = snapshot.schema if snapshot and not (load or self._starts_afresh(name)) else Schema()
+            if (staged := self._stored.tables.get(name)) and self._state.loads.get(name, "") == load:
+                known = stored.index_fields()
+                fields = parse_columns(staged.columns).schema.fields
+                stored = Schema(tuple(replace(known.get(at.name, at), type=at.type) for at in fields))
+            key = (batch.schema.key if shard.changes else shard.key) if shard.mode == "upsert" else ()
+            partition = self.options.partition or (snapshot.partition if snapshot else ())
+            if self._create_sink and not (snapshot and snapshot.partition):  # it applies to the tables with its fields
+                partition = [at for at in partition if at.partition(":")[0] in batch.schema.index_fields()]
+            stored = Schema(stored.fields, tuple(key))
+            self._buffers[name, load] = RowBuffer(table, stored, partition, is_mirror=self._is_mirror)
+        return self._buffers[name, load]
+
+    def _starts_afresh(self, name: str) -> bool:
+        """Tell whether the rows of the table will be dropped, so that its columns do not matter."""
+        shard, record = self._shard, self._state.tables.get(name)
+        if record is not None and record.is_owned and record.generation < shard.generation:
+            return not self._is_mirror
+        keeps_rows = shard.mode == "upsert" and self.options.on_delete != "delete"
+        return shard.replaces and not (shard.changes or keeps_rows)
+
+    async def check_batch(self, batch: Batch) -> None:
+        if batch.records:
+            (await self._get_buffer(batch)).convert_batch(batch)
+
+    async def write(self, batch: Batch) -> None:
+        if not (batch.records or batch.schema.fields):
+            return
+        step, name = batch.change or ChangeStep(), self._name_table(batch.stream)
+        if step.action == "begin" and self._is_mirror:
+            for target in [target for target in self._buffers if target[0] == name and target[1]]:
+                await self._run(self._buffers.pop(target).discard_files)
+            self._actions.append((name, step))
+            self._state = replace(self._state, loads=self._state.loads | {name: "?"})
+        buffer = await self._get_buffer(batch)
+        rows, deletes = buffer.convert_batch(batch)
+        if self._shard.version_field and buffer.key:
+            from plugins.lakes.copies import refuse_outdated_rows
+
+            table = await self._open_table(name)
+            await self._run(refuse_outdated_rows, table, batch, rows, buffer.key, self._shard.version_field)
+        buffer.add_rows(rows, deletes)
+        self._records += len(batch.records)
+        if step.action == "truncate" and self._is_mirror:
+            await self._run(buffer.add_truncation)
+        elif step.action == "swap" and self._is_mirror:
+            self._actions.append((name, step))
+        if sum(at.buffered_bytes for at in self._buffers.values()) > MAX_BUFFERED_BYTES:
+            for full in self._buffers.values():
+                await self._run(full.write_files)
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        await self._run(self._commit_files, expected, to)
+
+    def _commit_files(self, expected: Position, to: Checkpoint) -> None:
+        from plugins.lakes.publishing import join_staged
+
+        shard, staged = self._shard, {target: buffer.take_files() for target, buffer in self._buffers.items()}
+        records, actions, self._records, self._actions = self._records, self._actions, 0, []
+        attempts = []
+
+        def advance_shard(old: ShardState) -> ShardState:
+            if not is_same_position(old.position, expected):
+                for (name, _), rows in () if attempts else staged.items():  # an attempt may have been stored
+                    self._tables[name].store.remove_files(file.name for file in rows.files)
+                raise PositionMoved(old.position)
+            attempts.append(old)
+            moved = replace(old, position=to.position, records=old.records + records, max_cursor=to.max_cursor)
+            return replace(moved, generation=shard.generation, run=shard.run)
+
+        def add_files(old: ShardState) -> ShardState:
+            new = {at: join_staged([old.tables.get(at, StagedRows()), rows]) for (at, _), rows in staged.items()}
+            return replace(advance_shard(old), tables=old.tables | new)
+
+        def add_changes(old: TaskState) -> TaskState:
+            log = advance_shard(self._select_log(old))
+            kept = old if old.log.generation == shard.generation else replace(old, pending={})
+            return self._add_changes(replace(kept, log=log), staged, actions)
+
+        if not shard.changes:
+            self._stored = self._file.update(add_files)
+            return
+        self._publisher.folder.state.update(add_changes)
+        self._state = self._publisher.finish_commits()
+        self._stored = self._state.log
+        swapped = {name for name, step in actions if step.action == "swap"}
+        self._buffers = {target: buffer for target, buffer in self._buffers.items() if target[0] not in swapped}
+
+    def _add_changes(
+        self, state: TaskState, staged: Mapping[tuple[str, str], StagedRows], actions: Sequence[tuple[str, ChangeStep]]
+    ) -> TaskState:
+        """Add the files of loads to the state, and make those of the visible tables pending."""
+        from plugins.lakes.publishing import TRUNCATION, join_staged
+
+        loads, loaded, commits = dict(state.loads), dict(state.log.tables), dict[str, PendingCommit]()
+        on_delete = self.options.on_delete if self._is_mirror else "delete"
+        for name, step in actions:
+            if step.action == "begin":
+                loads[name], loaded[name] = step.load, StagedRows()
+        for (name, load), rows in staged.items():
+            if load and loads.get(name) == load:
+                loaded[name] = join_staged([loaded[name], rows])
+            elif load and (rows.files or (name, load) in {(at, step.load) for at, step in actions}):
+                remedy = f"to start it again, run `{self.context.refresh_command}`"
+                raise Permanent(f"the load of {name or self.options.path} is lost; {remedy}", code="sink-behind")
+            elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
+                replaces = self._starts_afresh(name)
+                commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
+        for name, step in actions:
+            if step.action == "swap":
+                rows, _ = loaded.pop(name), loads.pop(name)
+                replaces = on_delete == "delete" or step.refreshes or not rows.key or name not in state.tables
+                earlier = [commits[name].staged] if name in commits else []
+                rows = rows if replaces else join_staged([*earlier, TRUNCATION, rows])
+                commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
+        state = replace(state, loads=loads, log=replace(state.log, tables=loaded))
+        return self._publisher.add_commits(state, commits, self._shard.generation)
+
+    async def shutdown(self) -> None:
+        buffers, self._buffers = self._buffers, {}
+        for buffer in buffers.values():
+            with contextlib.suppress(CollectError):  # no commit names these files
+                await self._run(buffer.discard_files)
+
+    # ---- runs
+
+    async def publish(self, run: RunSummary) -> None:
+        await self._run((await self._open_task(run.task)).publish_run, run)
+
+    async def discard_unpublished(self, task: str) -> None:
+        await self._run((await self._open_task(task)).discard_runs, None)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        generation, run = (state := await self._read_state(task)).published or (0, "")
+        return SinkHistory(identity=state.identity, generation=generation, run=run)
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await self._update_state(task, lambda state: replace(state, identity=identity))
+
+    async def read_content(self, task: str) -> SinkContent:
+        state, has_records, is_foreign = await self._read_state(task), False, False
+        for name in state.tables or [""]:
+            snapshot, record = await self._run((await self._open_table(name)).load), state.tables.get(name)
+            rows = snapshot.rows if snapshot else 0
+            is_own = record and record.is_owned and (rows <= record.rows or name in state.pending)
+            has_records, is_foreign = has_records or rows > 0, is_foreign or (rows > 0 and not is_own)
+        return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
+
+    async def take_over(self, task: str) -> None:
+        folder = (await self._open_task(task)).folder
+        for other in await self._run(folder.list_other_writers):
+            await self._run(folder.store.remove_folder, other)
+
+        def own_tables(state: TaskState) -> TaskState:
+            tables = state.tables or {"": TableRecord(is_owned=True, generation=-1)}
+            return replace(state, tables={name: replace(record, is_owned=True) for name, record in tables.items()})
+
+        await self._update_state(task, own_tables)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        from plugins.lakes.publishing import describe_loss
+
+        state = await self._read_state(task)
+        for name, record in state.tables.items():
+            snapshot = await self._run((await self._open_table(name)).load)
+            if name in state.pending or not (loss := describe_loss(snapshot, record, min_rows=record.rows)):
+                continue
+            if accept:
+                found = {name: replace(record, marker=snapshot.marker if snapshot else 0, rows=0)}
+                await self._update_state(task, lambda now, found=found: replace(now, tables=now.tables | found))  # type: ignore[misc]  # it binds the variable
+            elif await self._read_state(task) == state:  # otherwise another node is committing
+                return f"{name}: {loss}" if name else loss
+        return ""
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        publisher, state = await self._open_task(context.task), await self._read_state(context.task)
+        if (state.log.generation, state.log.run) == (context.generation, context.run):
+            return dict.fromkeys(shards, state.log.position)
+        folder, positions = publisher.folder, {}
+        run_folder = folder.locate_run(context.generation, context.run)
+
+        def verify_shard(shard: str) -> None:
+            stored = (file := folder.open_shard(run_folder, shard)).read()
+            files = [(publisher.get_table(name), at.name) for name, rows in stored.tables.items() for at in rows.files]
+            if all(table.store.has_file(name) for table, name in files) or folder.is_published(run_folder, shard):
+                positions[shard] = stored.position
+            elif discard:
+                file.update(lambda _: ShardState())
+
+        for shard in shards:
+            await self._run(verify_shard, shard)
+        return positions
+
+    # ---- reading back
+
+    async def _open_copy(self, copy: CopyContext) -> LakeTable[Any]:
+        await self._open_task(copy.task)
+        return await self._open_table(self._name_table(copy.stream))
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored, record = await super().describe_copy(copy), None
+        snapshot = await self._run((await self._open_copy(copy)).load)
+        record = (await self._read_state(copy.task)).tables.get(self._name_table(copy.stream))
+        added = (DELETED_AT, CHANGE, CHANGED_AT) if copy.changes else (DELETED_AT,)
+        return replace(
+            stored,
+            schema=Schema(tuple(at for at in (snapshot.schema.fields if snapshot else ()) if at.name not in added)),
+            ignores_case=True,
+            keeps_old_rows=stored.keeps_old_rows and (copy.mode == "append" or self.options.on_delete == "keep"),
+            is_shared=not (record and record.is_owned),
+        )
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        from plugins.lakes.copies import read_live_rows
+
+        table = await self._open_copy(copy)
+        tables = read_live_rows(table, await self._run(table.load), copy, selection)
+        while (rows := await self._run(next, tables, None)) is not None:
+            yield Batch(copy.stream, Columns(rows), None, None)
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        from plugins.lakes.copies import repair_rows
+
+        table, name = await self._open_copy(copy), self._name_table(copy.stream)
+
+        def lower_count(state: TaskState) -> TaskState:
+            known = {at: replace(record, rows=rows or 0) for at, record in state.tables.items() if at == name}
+            return replace(state, tables=state.tables | known)
+
+        if (rows := await self._run(repair_rows, table, copy, repair)) is not None:
+            await self._update_state(copy.task, lower_count)
+        return rows is not None

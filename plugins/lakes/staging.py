@@ -1,16 +1,264 @@
-"""Turns batches into Parquet files in the folder of a table."""
+"""Turns batches into Parquet files in the folder of a table. No reader sees them before a commit names them."""
 
-from collections.abc import Iterator, Sequence
+import contextlib
+import re
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
 
-from plugins.files.formats.parquet_tables import open_part, read_groups
+from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema, arrow, types
+from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
+from collect_node.plugin.evolution import SchemaEvolution
+from collect_node.plugin.exact_json import to_json
+from plugins.files.formats import parquet_tables
+from plugins.files.formats.parquet_columns import format_columns
+from plugins.files.formats.parquet_tables import conform_table, group_rows, open_part, split_rows
 from plugins.files.stores.store import FileStore
+from plugins.files.writing.partitions import MAX_PARTITIONS, NULL_PARTITION, TIME_UNITS, split_time_unit
+from plugins.lakes.state import StagedFile, StagedRows
+from plugins.lakes.table import DataFile, LakeTable
+
+_PARTITION_KINDS = (*types.INTEGER_RANGES, "boolean", "text", "date", "null")
+_TIME_KINDS = ("datetime", "timestamp", "null")
 
 
 def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = None) -> Iterator[pa.Table]:
     """Yield the rows of a file, with those of the columns that it has."""
+    try:
+        with store.open_file(name) as stream, open_part(stream) as file:
+            present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
+            for number in range(file.num_row_groups):
+                group = file.metadata.row_group(number)
+                rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+                for batch in file.iter_batches(rows, [number], present, use_threads=False):
+                    yield pa.Table.from_batches([batch])
+    except pa.ArrowException as error:
+        raise Permanent(f"the data file {name} is damaged ({error}); restore it", code="damaged") from None
+
+
+def write_parquet(store: FileStore, partition: Mapping[str, Any], schema: pa.Schema, tables: Iterable[pa.Table]) -> str:
+    """Write a file under a new name, and return that. Its folders are only for people, so they need not be exact."""
+    folders = (
+        f"{_simplify_name(name).lstrip('_')}={NULL_PARTITION if value is None else _simplify_name(value)}/"
+        for name, value in partition.items()
+    )
+    file = store.start_file(name := f"{''.join(folders)}part-{uuid.uuid4().hex}.parquet")
+    try:
+        with parquet_tables.write_tables(file.write, schema) as writer:
+            for table in tables:
+                writer.add(table)
+        file.finish()
+    except BaseException:
+        with contextlib.suppress(OSError):  # report the first error, not this one
+            file.discard()
+        raise
+    return name
+
+
+def _simplify_name(value: object) -> str:
+    return re.sub(r"[^A-Za-z0-9-]", "_", str(value))[:60]
+
+
+def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> tuple[DataFile, pa.Schema]:
+    """Read the footer of a file that `write_parquet` has written."""
     with store.open_file(name) as stream, open_part(stream) as file:
-        yield from read_groups(
-            file, None if columns is None else [at for at in columns if at in file.schema_arrow.names]
+        footer, schema, bounds = file.metadata, file.schema_arrow, {}
+        groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
+        ordered = {at.name for at in schema if pa.types.is_integer(at.type) or pa.types.is_temporal(at.type)}
+        for index, column in enumerate(file.schema):
+            if column.path == column.name and column.name in ordered:
+                limits = [group.column(index).statistics for group in groups]
+                if filled := [limit for limit in limits if limit.has_min_max]:
+                    low, high = min(at.min_raw for at in filled), max(at.max_raw for at in filled)
+                    bounds[column.name] = low, high, sum(limit.null_count for limit in limits)
+        return DataFile(name, footer.num_rows, stream.seek(0, 2), partition, bounds), schema
+
+
+def encode_keys(table: pa.Table, key: Sequence[str]) -> pa.ChunkedArray:
+    """Return one value for each row. Two are equal if the rows agree in all columns of the key."""
+    if len(key) == 1 and not pa.types.is_nested(table[key[0]].type):
+        return table[key[0]]
+    parts = []
+    for column in table.select(key).columns:
+        if pa.types.is_nested(column.type):
+            values = pa.chunked_array([map(to_json, arrow.list_json_values(column))], pa.large_binary())
+        else:
+            plain = column.cast(pa.int64()) if pa.types.is_timestamp(column.type) else column
+            values = (plain if plain.type == pa.binary() else plain.cast(pa.large_string())).cast(pa.large_binary())
+        parts += [pc.binary_length(values).cast(pa.large_string()).cast(pa.large_binary()), values]
+    return pc.binary_join_element_wise(*parts, pa.scalar(b":", pa.large_binary()), null_handling="replace")
+
+
+def number_rows(count: int) -> pa.Array:
+    """Return 0, 1, ... up to `count`."""
+    return pc.cumulative_sum(pa.repeat(1, count), start=-1)
+
+
+def _keep_last_rows(table: pa.Table, key: Sequence[str]) -> pa.Table:
+    keys = encode_keys(table, key)
+    if len(keys.unique()) == len(keys):
+        return table
+    numbered = pa.table({"key": keys, "row": number_rows(len(keys))})
+    return table.take(numbered.group_by("key", use_threads=False).aggregate([("row", "max")])["row_max"].sort())
+
+
+def choose_lake_column(table_class: type[LakeTable[Any]], field: Field) -> Field:
+    return Field(field.name, table_class.choose_type(field.type), inferred=True)
+
+
+class RowBuffer:
+    """Fits batches to the columns of one table, and keeps them until they are written.
+
+    Args:
+        table: Its options are those of a sink.
+        stored: The columns that the table has, and its key; none unless the sink upserts.
+        partition: What to partition the files by.
+        is_mirror: Records whose `_change` is "delete" remove rows.
+
+    """
+
+    def __init__(self, table: LakeTable[Any], stored: Schema, partition: Sequence[str], *, is_mirror: bool) -> None:
+        self._table, self._partition, self.key = table, partition, stored.key
+        self._drops_changes = is_mirror and table.options.on_delete == "delete"
+        self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
+        self._required = [field.name for field in stored.fields if not field.nullable]
+        self._evolution = SchemaEvolution(
+            table.context,
+            Schema(tuple(replace(field, nullable=True) for field in stored.fields)),
+            choose_field=lambda field: choose_lake_column(type(table), field),
+            overrides={name: types.parse_type(text) for name, text in table.options.types.items()},
+            fold_case=str.lower,
         )
+        self._tables: list[tuple[pa.Table, pa.Array]] = []
+        """Rows, and for each whether it is a delete."""
+        self._files: list[StagedFile] = []
+        self._partitions: set[tuple[Any, ...]] = set()
+        self.buffered_bytes = 0
+
+    def convert_batch(self, batch: Batch, *, is_delete: bool = False) -> tuple[pa.Table, pa.Array]:
+        """Return the rows of a batch, and for each whether it is a delete. Raises RecordsRefused or Permanent."""
+        records, evolution = batch.records, self._evolution
+        deletes = pa.repeat(is_delete, len(records))
+        if self._has_deletes and not is_delete and records:
+            if not isinstance(records, Columns):
+                deletes = pa.array([record.get(CHANGE) == "delete" for record in records])
+            elif CHANGE in records.table.column_names:
+                deletes = pa.array([kind == "delete" for kind in records.list_values(CHANGE)])
+        table = evolution.cast_table(batch) if records else None
+        if table is None:
+            columns = [(name, evolution.get_column(name), at) for name, at in evolution.convert_batch(batch).items()]
+            table = parquet_tables.build_table(records, [(replace(at, name=name), row) for name, at, row in columns])
+            if not columns:
+                _refuse_rows(batch, pa.repeat(True, len(records)), "it has no fields, and a table needs a column")
+                return pa.table({}), deletes
+        names = [evolution.get_column(name).name for name in table.column_names]
+        if repeated := next((name for name in names if names.count(name) > 1), ""):
+            raise build_case_error(repeated)
+        table = table.rename_columns(names)
+        self._check_rows(batch, table, deletes)
+        return table, deletes
+
+    def _check_rows(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
+        key = self._spell_names(self.key)
+        for name in (*key, *self._required):
+            nulls = table[name].is_null() if name in table.column_names else pa.repeat(True, len(table))
+            reason = "is part of the key" if name in key else "its column is NOT NULL"
+            _refuse_rows(batch, nulls if name in key else pc.and_not(nulls, deletes), f"{name}: is null, but {reason}")
+        for name, unit in self._list_partition_fields() if len(table) else ():
+            if (column := self._evolution.schema.index_fields().get(name)) is None:
+                raise Permanent(f"partition: the records have no field {name!r}; check its name", code="partition")
+            if column.type.kind not in ((*_TIME_KINDS, *["date"] * (unit != "hour")) if unit else _PARTITION_KINDS):
+                wanted = f"a time, so it has no {unit}" if unit else "an integer, a boolean, a text or a date"
+                remedy = f'choose another field or a part of a time, such as "{name}:month", or set `types`'
+                raise Permanent(f"partition: {name} is {column.type}, not {wanted}; {remedy}", code="partition")
+            if column.type == types.TEXT and name in table.column_names and not self._table.partitions_empty_text:
+                reason = f"{name}: the format would read an empty partition value as null; replace it in a transform"
+                _refuse_rows(batch, pc.and_not(pc.equal(table[name], ""), deletes), reason)
+
+    def _spell_names(self, names: Iterable[str]) -> list[str]:
+        """Spell names as their columns do."""
+        columns = {field.name.lower(): field.name for field in self._evolution.schema.fields}
+        return [columns.get(name.lower(), name) for name in names]
+
+    def _list_partition_fields(self) -> list[tuple[str, str]]:
+        return [split_time_unit(text) for text in self._partition]
+
+    def add_rows(self, table: pa.Table, deletes: pa.Array) -> None:
+        if len(table):
+            self._tables.append((table, deletes))
+            self.buffered_bytes += table.nbytes
+
+    def add_truncation(self) -> None:
+        self.write_files()
+        self._files.append(StagedFile("", "truncation"))
+
+    def _list_columns(self) -> list[Field]:
+        dropped = (CHANGE, CHANGED_AT) if self._drops_changes else ()
+        return [field for field in self._evolution.schema.fields if field.name not in dropped]
+
+    def write_files(self) -> None:
+        """Write the last version of each buffered row, and then the keys whose last change is a delete."""
+        buffered, self._tables, self.buffered_bytes = self._tables, [], 0
+        if not buffered:
+            return
+        schema = arrow.to_arrow_schema(Schema(tuple(at for at in self._list_columns() if at.type != types.NULL)))
+        if not schema:
+            raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
+        rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])
+        deletes, key = pa.chunked_array([flags for _, flags in buffered]), self._spell_names(self.key)
+        deleted = rows.slice(0, 0)
+        if pc.any(deletes).as_py():
+            flagged = rows.append_column("", deletes)
+            flagged = _keep_last_rows(flagged, key) if key else flagged
+            deleted, rows = flagged.filter(flagged[""]).drop_columns(""), rows.filter(pc.invert(deletes))
+        for partition, table in self._split_partitions(_keep_last_rows(rows, key) if key else rows):
+            name = write_parquet(self._table.store, partition, schema, [table])
+            self._files.append(StagedFile(name, "rows", partition))
+        if len(deleted):
+            self._files.append(StagedFile(write_parquet(self._table.store, {}, schema, [deleted]), "deletes"))
+
+    def _split_partitions(self, rows: pa.Table) -> Iterator[tuple[dict[str, Any], pa.Table]]:
+        if not (fields := self._list_partition_fields()) or not len(rows):
+            yield from [({}, rows)] if len(rows) else []
+            return
+        groups, examples = group_rows(rows, fields)
+        numbers: dict[tuple[Any, ...], int] = {}
+        values = (tuple(_cut_time(example.get(name), unit) for name, unit in fields) for example in examples)
+        merged = pa.array([numbers.setdefault(value, len(numbers)) for value in values]).take(groups)
+        self._partitions.update(partitions := list(numbers))
+        if len(self._partitions) > MAX_PARTITIONS:
+            remedy = "choose fields with fewer values, or a part of the time, such as :month"
+            raise Permanent(f"partition makes more than {MAX_PARTITIONS:,} partitions; {remedy}", code="partition")
+        for number, table in split_rows([(rows, merged)], rows.schema):
+            yield dict(zip(self._partition, partitions[number], strict=True)), table
+
+    def take_files(self) -> StagedRows:
+        """Write the buffered rows, and return the files since the last call."""
+        self.write_files()
+        files, self._files = self._files, []
+        columns, key = format_columns(self._list_columns(), ()), self._spell_names(self.key)
+        return StagedRows(columns=columns, key=key, partition=self._partition, files=files)
+
+    def discard_files(self) -> None:
+        files, self._files, self._tables, self.buffered_bytes = self._files, [], [], 0
+        self._table.store.remove_files(file.name for file in files)
+
+
+def _cut_time(value: Any, unit: str) -> Any:
+    return value[: TIME_UNITS[unit]].replace("T", "-") if unit and value else value
+
+
+def _refuse_rows(batch: Batch, refused: pa.Array | pa.ChunkedArray, reason: str) -> None:
+    if pc.any(refused).as_py():
+        rows = zip(batch.records, refused.to_pylist(), strict=True)
+        raise RecordsRefused([RecordError(record, reason, code="column") for record, is_refused in rows if is_refused])
+
+
+def build_case_error(name: str) -> Permanent:
+    reason = f"several fields are named {name!r} in different case, which the columns of a table cannot be"
+    return Permanent(f"{reason}; rename one with the transform `fields`", code="column")

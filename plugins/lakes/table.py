@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
+DELETED_AT = "_deleted_at"
 MAX_DECIMAL_DIGITS = 38
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
 

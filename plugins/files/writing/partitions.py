@@ -80,7 +80,7 @@ def report_unused_value(name: str, value: Any, in_file: Counter[Any]) -> list[Dr
 
 def check_partition(partition_by: Sequence[str]) -> None:
     for text in partition_by:
-        field, unit = _split_time_unit(text)
+        field, unit = split_time_unit(text)
         if not field or (":" in text and not unit):
             raise InvalidOption(
                 "partition",
@@ -94,7 +94,7 @@ class Partitioner:
 
     def __init__(self, partition_by: Sequence[str]) -> None:
         self._partition_by = partition_by
-        self.fields = [_split_time_unit(text) for text in partition_by]
+        self.fields = [split_time_unit(text) for text in partition_by]
         self._folders: set[str] = set()
         self._cache: dict[Any, str] = {}
 
@@ -131,7 +131,7 @@ class Partitioner:
         return folder
 
 
-def _split_time_unit(text: str) -> tuple[str, str]:
+def split_time_unit(text: str) -> tuple[str, str]:
     field, _, unit = text.rpartition(":")
     return (field, unit) if field and unit in TIME_UNITS else (text, "")
 

@@ -1,0 +1,343 @@
+"""One Delta Lake table; see https://github.com/delta-io/delta/blob/master/PROTOCOL.md.
+
+The package deltalake reads the log, and writes checkpoints. A commit is the next file of the log, which is created
+here: the package can neither change the columns and the files in one commit, nor sync the file to disk. The marker is
+the version of an application transaction, which checkpoints keep.
+"""
+
+import contextlib
+import datetime as dt
+import uuid
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Self
+from urllib.parse import quote, unquote, urlsplit
+
+import msgspec
+
+from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Schema, Type, types
+from collect_node.plugin.exact_json import to_text
+from plugins.files.stores.address import is_url
+from plugins.files.stores.bucket import S3, build_storage_options, check_network
+from plugins.files.writing.partitions import split_time_unit
+from plugins.lakes.table import DataFile, LakeOptions, LakeTable, Snapshot, TableCommit
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+    from deltalake import DeltaTable
+
+LOG_FOLDER = "_delta_log"
+CHECKPOINT_INTERVAL = 50
+"""Commits between two checkpoints. Each load of the table reads the commits after the last one."""
+DERIVED = "collect.partition"
+"""In the metadata of a column that holds a part of a time, such as `sold_month`: its entry of `partition`."""
+_NAMES = {
+    **{"int8": "byte", "int16": "short", "int32": "integer", "int64": "long", "float32": "float", "float64": "double"},
+    **{"text": "string", "datetime": "timestamp_ntz", "null": "void"},
+}
+_KINDS = {name: kind for kind, name in _NAMES.items()}
+_KNOWN_FEATURES = {
+    *("appendOnly", "invariants", "checkConstraints", "generatedColumns", "changeDataFeed", "columnMapping"),
+    *("timestampNtz", "deletionVectors", "vacuumProtocolCheck", "v2Checkpoint", "domainMetadata"),
+}
+"""The writer features that need nothing from a commit of whole files, or for whose use `_find_obstacle` looks."""
+_PHYSICAL_NAME = "delta.columnMapping.physicalName"
+_EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+
+
+def _format_field(field: Field) -> dict[str, Any]:
+    return {"name": field.name, "type": _format_type(field.type), "nullable": field.nullable, "metadata": {}}
+
+
+def _format_type(source: Type) -> Any:
+    parts = [_format_type(child.type) for child in source.children]
+    match source.kind:
+        case "struct":
+            return {"type": "struct", "fields": [*map(_format_field, source.children)]}
+        case "list":
+            return {"type": "array", "elementType": parts[0], "containsNull": True}
+        case "map":
+            return {"type": "map", "keyType": parts[0], "valueType": parts[1], "valueContainsNull": True}
+    return _NAMES.get(source.kind, str(source))
+
+
+def _parse_type(source: Any) -> Type:
+    match source:
+        case {"type": "struct", "fields": fields}:
+            return Type("struct", children=tuple(Field(at["name"], _parse_type(at["type"])) for at in fields))
+        case {"type": "array", "elementType": item}:
+            return types.build_list_type(_parse_type(item))
+        case {"type": "map", "keyType": key, "valueType": value}:
+            return types.build_map_type(_parse_type(key), _parse_type(value))
+    return types.parse_type(_KINDS.get(source, source))
+
+
+def _name_partition_column(text: str) -> str:
+    name, unit = split_time_unit(text)
+    return f"{name}_{unit}" if unit else name
+
+
+class _Log(msgspec.Struct):
+    """`fields`: the columns as the log has them. `paths`: the name of each file -> its spelling in the log."""
+
+    table: "DeltaTable"
+    fields: dict[str, dict[str, Any]]
+    paths: dict[str, str]
+    masked: set[str]
+    """The files that have a deletion vector."""
+    masks: "dict[str, pa.Array] | None" = None
+
+
+class DeltaLakeTable(LakeTable[LakeOptions]):
+    partitions_empty_text = False
+    _uri: str
+    _storage: dict[str, str] | None = None
+
+    @classmethod
+    async def open(cls, context: PluginContext, writer: str = "") -> Self:
+        table, path = await super().open(context, writer), context.options.path
+        if is_url(path):
+            s3 = context.options.s3 or S3()
+            bucket, _, folder = path.removeprefix("s3://").partition("/")
+            table._uri = f"s3://{bucket}/{quote(folder)}"
+            table._storage = build_storage_options(s3, await check_network(context, s3))
+        else:
+            context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
+            table._uri = context.roots.resolve(path).as_uri()
+        return table
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        from deltalake.exceptions import DeltaError
+
+        try:
+            yield
+        except (DeltaError, OSError, ValueError) as error:
+            text = f"{self.options.path}: the Delta table cannot be read: {str(error).splitlines()[0]}"
+            if isinstance(error, OSError) or "object store" in text.lower() or "objectstore" in text.lower():
+                raise Retryable(text, code="store") from None
+            raise Permanent(text, code="table") from None
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        import pyarrow as pa
+        from deltalake import DeltaTable
+
+        if not any(name[0].isdigit() for name in self.store.list_files(LOG_FOLDER)):
+            return None
+        with self._translate_errors():
+            table = DeltaTable(self._uri, version, self._storage)
+            fields = {field["name"]: field for field in msgspec.json.decode(table.schema().to_json())["fields"]}
+            columns = table.metadata().partition_columns
+            partition = [fields[name]["metadata"].get(DERIVED, name) for name in columns]
+            own = (field for field in fields.values() if not (self.writer and DERIVED in field["metadata"]))
+            schema = Schema(tuple(Field(at["name"], _parse_type(at["type"]), at["nullable"]) for at in own))
+            actions = pa.table(table.get_add_actions())
+            marker = table.transaction_version(self.writer) if self.writer else None
+        log = _Log(table, fields, {}, set())
+        return Snapshot(
+            version=table.version(),
+            schema=schema,
+            partition=partition,
+            files=[*self._list_files(log, actions, dict(zip(partition, columns, strict=True)))],
+            marker=marker or 0,
+            obstacle=_find_obstacle(log),
+            handle=log,
+        )
+
+    def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
+        from collect_node.plugin.arrow import list_json_values
+        from plugins.lakes.staging import read_parquet
+
+        flat = actions.flatten()
+        names = {*flat.column_names}
+
+        def list_values(name: str) -> list[Any]:
+            return list_json_values(flat[name]) if name in names else [None] * len(flat)
+
+        integers = (at for at, field in log.fields.items() if field["type"] in ("byte", "short", "integer", "long"))
+        limits = {at: [list_values(f"{part}.{at}") for part in ("min", "max", "null_count")] for at in integers}
+        values = {text: list_values(f"partition.{column}") for text, column in partition.items()}
+        columns = map(list_values, ("path", "size_bytes", "num_records", "deletion_vector.cardinality"))
+        for index, (path, size, counted, deleted) in enumerate(zip(*columns, strict=True)):
+            log.paths[name := self._locate_file(path)] = path
+            if deleted is not None:
+                log.masked.add(name)
+            rows = sum(map(len, read_parquet(self.store, name, []))) if counted is None else counted
+            bounds = {at: (low[index], high[index], nulls[index]) for at, (low, high, nulls) in limits.items()}
+            known = {at: limit for at, limit in bounds.items() if None not in limit}
+            yield DataFile(name, rows - (deleted or 0), size, {at: row[index] for at, row in values.items()}, known)
+
+    def _locate_file(self, path: str) -> str:
+        """Return the name of a file within the folder. A path in the log is a URI, which may be absolute."""
+        name = unquote(path).removeprefix(f"{unquote(self._uri).rstrip('/')}/")
+        if name.startswith(("/", "file:")) or is_url(name) or ".." in name.split("/"):
+            reason = f"the table has a file outside of its folder, as a shallow clone does: {urlsplit(name).path}"
+            raise Permanent(f"{self.options.path}: {reason}; use the original table", code="table")
+        return name
+
+    def read_file(
+        self, snapshot: Snapshot, file: DataFile, columns: Sequence[str] | None = None
+    ) -> Iterator["pa.Table"]:
+        import pyarrow as pa
+
+        from collect_node.plugin import arrow
+        from collect_node.plugin.values import convert_value
+
+        log: _Log = snapshot.handle
+        names = {log.fields[at]["metadata"].get(_PHYSICAL_NAME, at): at for at in log.fields}
+        constants = {_name_partition_column(at) if at not in log.fields else at: v for at, v in file.partition.items()}
+        wanted = [stored for stored, at in names.items() if (columns is None or at in columns) and at not in constants]
+        if nested := next((at for at in wanted if _PHYSICAL_NAME in str(log.fields[names[at]]["type"])), ""):
+            reason = f"the column {names[nested]} has fields with column mapping, which is not supported"
+            raise Permanent(f"{self.options.path}: {reason}; export the table without it", code="table")
+        mask, start = self._read_mask(log, file.name) if file.name in log.masked else None, 0
+        for stored in super().read_file(snapshot, file, wanted):
+            rows = stored.rename_columns([names[at] for at in stored.column_names]) if stored.num_columns else stored
+            for name, value in constants.items():
+                kind = _parse_type(log.fields[name]["type"])
+                constant = arrow.build_array([None if value is None else convert_value(value, kind)], kind)
+                rows = rows.append_column(name, pa.repeat(constant[0], len(stored)))
+            if mask is not None:  # it may end at the last deleted row
+                kept = mask.slice(min(start, len(mask)), len(rows))
+                rows = rows.filter(pa.concat_arrays([kept, pa.repeat(True, len(rows) - len(kept))]))
+            start += len(stored)
+            yield rows
+
+    def _read_mask(self, log: _Log, name: str) -> "pa.Array":
+        """Return for each row of a file whether it is still part of the table."""
+        import pyarrow as pa
+
+        if log.masks is None:
+            with self._translate_errors():
+                vectors = pa.table(log.table.deletion_vectors())
+            pairs = zip(vectors["filepath"].to_pylist(), vectors["selection_vector"], strict=True)
+            log.masks = {unquote(path).rpartition("/")[2]: vector.values for path, vector in pairs}
+        return log.masks[name.rpartition("/")[2]]
+
+    def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
+        now, log = int(self.context.clock() * 1000), base and base.handle
+        if log and change.removed and not change.is_compaction and _get_settings(log).get("delta.appendOnly") == "true":
+            reason = "rows would change, but the table has delta.appendOnly; unset it, or use another mode"
+            raise Permanent(f"{self.options.path}: {reason}", code="sink-unwritable")
+        operation = "OPTIMIZE" if change.is_compaction else "WRITE"
+        info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
+        actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
+        if base is None or (base.schema.fields, [*base.partition]) != (change.schema.fields, [*change.partition]):
+            actions += self._describe_table(log, change, now)
+        if change.marker is not None:  # without a time, it never expires
+            actions.append({"txn": {"appId": self.writer, "version": change.marker}})
+        for file in change.removed:
+            removal = {**_describe_file(file, change), "path": log and log.paths[file.name], "deletionTimestamp": now}
+            actions.append({"remove": removal})
+        for file in change.added:
+            statistics = _format_statistics(file, change.schema)
+            actions.append({"add": {**_describe_file(file, change), "modificationTime": now, "stats": statistics}})
+        version = base.version + 1 if base else 0
+        if base is None:
+            self.store.make_folder(LOG_FOLDER)
+        if not self._is_latest(base) or not self.store.create_exclusive(
+            f"{LOG_FOLDER}/{version:020d}.json", b"".join(msgspec.json.encode(action) + b"\n" for action in actions)
+        ):
+            return False
+        if log and version % CHECKPOINT_INTERVAL == 0:
+            with contextlib.suppress(Permanent, Retryable), self._translate_errors():  # it only makes loads faster
+                log.table.update_incremental()
+                log.table.create_checkpoint()
+        return True
+
+    def _is_latest(self, base: Snapshot | None) -> bool:
+        """Check the log again. While this node was frozen, the next version may have come and expired."""
+        versions = [int(name[:20]) for name in self.store.list_files(LOG_FOLDER) if name[:20].isdecimal()]
+        return max(versions, default=None) == (base and base.version)
+
+    def _describe_table(self, log: _Log | None, change: TableCommit, now: int) -> list[dict[str, Any]]:
+        """Return the actions that give the table its columns, and the features that they need."""
+        fields, old = [], log.fields if log else {}
+        for field in change.schema.fields:
+            is_same = field.name in old and _parse_type(old[field.name]["type"]) == field.type
+            fields.append({**old[field.name], "nullable": field.nullable} if is_same else _format_field(field))
+        names = {field.name.lower() for field in change.schema.fields}
+        for text in (text for text in change.partition if split_time_unit(text)[1]):
+            if (name := _name_partition_column(text)).lower() in names:
+                reason = f"{text!r} needs the column {name}, which the records have too"
+                raise Permanent(f"partition: {reason}; rename that field, or partition by it", code="partition")
+            fields.append({**_format_field(Field(name, types.TEXT)), "metadata": {DERIVED: text}})
+        known = log and log.table.metadata()
+        metadata = {
+            "id": str(known.id if known else uuid.uuid4()),
+            "name": known and known.name,
+            "description": known and known.description,
+            "format": {"provider": "parquet", "options": {}},
+            "schemaString": (text := to_text({"type": "struct", "fields": fields})),
+            "partitionColumns": [*map(_name_partition_column, change.partition)],
+            "configuration": _get_settings(log) if log else {},
+            "createdTime": known.created_time if known else now,
+        }
+        return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in text), {"metaData": metadata}]
+
+    def expire(self, seconds: float) -> None:
+        """The log keeps its own retention, `delta.logRetentionDuration`."""
+        from deltalake import DeltaTable
+
+        with self._translate_errors():
+            table = DeltaTable(self._uri, storage_options=self._storage)
+            hours = -int(-seconds // 3600)
+            is_set = "delta.deletedFileRetentionDuration" in table.metadata().configuration
+            expired = table.vacuum(None if is_set else hours, dry_run=True, enforce_retention_duration=False)
+            table.cleanup_metadata()
+        self.store.remove_files(map(self._locate_file, expired))
+
+
+def _get_settings(log: _Log) -> dict[str, str]:
+    return log.table.metadata().configuration
+
+
+def _find_obstacle(log: _Log) -> str:
+    protocol, settings = log.table.protocol(), _get_settings(log)
+    if unknown := sorted({*(protocol.writer_features or ())} - _KNOWN_FEATURES):
+        return f"it has the feature {unknown[0]}"
+    if settings.get("delta.columnMapping.mode", "none") != "none":
+        return "it uses column mapping"
+    if any(name.startswith("delta.constraints.") for name in settings):
+        return "it has constraints"
+    if any(name.startswith("delta.") for field in log.fields.values() for name in field["metadata"]):
+        return "it has generated columns, identity columns or invariants"
+    return "it has deletion vectors" if log.masked else ""
+
+
+def _upgrade_protocol(log: _Log | None, *, needs_datetimes: bool) -> list[dict[str, Any]]:
+    """Return the action that sets the lowest protocol for the columns, unless the table has it."""
+    old = log and log.table.protocol()
+    if old and (not needs_datetimes or "timestampNtz" in (old.reader_features or ())):
+        return []
+    if not needs_datetimes:
+        return [{"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}]
+    readers, writers = (old.reader_features or [], old.writer_features or []) if old else ([], [])
+    if old and old.min_writer_version < 7:  # such a version implies its features
+        writers = ["appendOnly", "invariants", *["changeDataFeed"] * (old.min_writer_version >= 4)]
+    features = {"readerFeatures": [*readers, "timestampNtz"], "writerFeatures": [*writers, "timestampNtz"]}
+    return [{"protocol": {"minReaderVersion": 3, "minWriterVersion": 7, **features}}]
+
+
+def _describe_file(file: DataFile, change: TableCommit) -> dict[str, Any]:
+    values = {_name_partition_column(at): None if v is None else to_text(v) for at, v in file.partition.items()}
+    return {"path": file.name, "size": file.size, "partitionValues": values, "dataChange": not change.is_compaction}
+
+
+def _format_statistics(file: DataFile, schema: Schema) -> str:
+    lows, highs, nulls, fields = {}, {}, {}, schema.index_fields()
+    for name, (low, high, count) in file.bounds.items():
+        if name not in file.partition:
+            with contextlib.suppress(OverflowError):  # a year after 9999
+                kind = fields[name].type.kind
+                lows[name], highs[name] = _format_bound(low, kind), _format_bound(high, kind, up=True)
+            nulls[name] = count
+    return to_text({"numRecords": file.rows, "minValues": lows, "maxValues": highs, "nullCount": nulls})
+
+
+def _format_bound(ticks: int, kind: str, *, up: bool = False) -> int | str:
+    if kind == "date":
+        return (_EPOCH + dt.timedelta(days=ticks)).date().isoformat()
+    if kind in ("datetime", "timestamp"):  # statistics have milliseconds
+        text = (_EPOCH + dt.timedelta(microseconds=ticks + 999 * up)).isoformat(timespec="milliseconds")
+        return text.replace("+00:00", "Z" if kind == "timestamp" else "")
+    return ticks

@@ -1,0 +1,80 @@
+"""Reads the rows of a table back, and repairs them; see `collect_node.plugin.copies`."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, arrow
+from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from plugins.files.formats.parquet_tables import conform_table
+from plugins.lakes.merging import TableEdit, choose_schema, read_rows
+from plugins.lakes.publishing import commit_edit, load_writable
+from plugins.lakes.staging import RowBuffer, encode_keys
+from plugins.lakes.state import PendingCommit
+from plugins.lakes.table import DELETED_AT, LakeTable, Snapshot
+
+
+def read_live_rows(
+    table: LakeTable[Any], snapshot: Snapshot | None, copy: CopyContext, selection: RowSelection
+) -> Iterator[pa.Table]:
+    """Yield the rows that are not marked as deleted, without the columns that the sink adds."""
+    if snapshot is None:
+        return
+    schema = arrow.to_arrow_schema(snapshot.schema)
+    added = {DELETED_AT, *((CHANGE, CHANGED_AT) if copy.changes else ())} & {*schema.names}
+    for file in sorted(snapshot.files, key=lambda file: file.name):
+        low, high, _ = file.bounds.get(copy.key[0] if copy.key else "", (None, None, 0))
+        firsts = [first for first, *_ in selection.keys or ()]
+        if low is not None and high is not None and firsts and all(type(at) is int for at in firsts):
+            if not any(low <= first <= high for first in firsts):
+                continue
+        for rows in read_rows(table, snapshot, file, schema):
+            live = rows.filter(rows[DELETED_AT].is_null()) if DELETED_AT in added else rows
+            live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True)) if CHANGE in added else live
+            yield live.drop_columns([*added])
+
+
+def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int | None:
+    """Rewrite rows in one commit, and return the number of all rows. None: the rows have changed meanwhile."""
+    snapshot = load_writable(table)
+    tables = read_live_rows(table, snapshot, copy, repair.selection)
+    if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
+        return None
+    stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
+    on_delete = table.options.on_delete if copy.changes or table.options.on_delete != "keep" else "delete"
+    buffer = RowBuffer(table, stored, snapshot.partition if snapshot else table.options.partition, is_mirror=copy.changes)
+    deleted = Batch("", [dict(zip(copy.key, key, strict=True)) for key in repair.deleted], None, None)
+    try:
+        for batch in (at for at in (deleted, repair.rows) if at.records):
+            buffer.add_rows(*buffer.convert_batch(batch, is_delete=batch is deleted))
+    except RecordsRefused as error:
+        raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
+    staged = buffer.take_files()
+    pending = PendingCommit(staged=staged, on_delete=on_delete)
+    edit = TableEdit(table, snapshot, choose_schema(table, snapshot, pending))
+    edit.written += [file.name for file in staged.files]
+    edit.apply_commit(pending)
+    if not commit_edit(table, snapshot, edit, change := edit.build_commit()):
+        return None
+    before = snapshot.rows if snapshot else 0
+    return before + sum(file.rows for file in change.added) - sum(file.rows for file in change.removed)
+
+
+def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, key: Sequence[str], field: str) -> None:
+    """Raise RecordsRefused for replayed records whose stored row has a higher value in the cursor `field`."""
+    snapshot, names = table.load(), [*dict.fromkeys([*key, field])]
+    if snapshot is None or not {*names} <= {*rows.column_names} & {*snapshot.schema.index_fields()}:
+        return
+    schema, outdated = rows.select(names).schema, set[int]()
+    keys = encode_keys(rows, key)
+    for stored in (part for file in snapshot.files for part in table.read_file(snapshot, file, names)):
+        found = conform_table(stored, schema)
+        versions = found[field].take(pc.index_in(keys, encode_keys(found, key).combine_chunks()))
+        outdated.update(pc.indices_nonzero(pc.greater(versions, rows[field]).combine_chunks()).to_pylist())
+    if outdated:
+        reason = f"the table has a newer version of this record, by {field}"
+        raise RecordsRefused([RecordError(batch.records[at], reason, code="outdated") for at in sorted(outdated)])

@@ -1,0 +1,247 @@
+"""Turns staged files into a table commit: upserts, deletes, wider types and compaction.
+
+A staged file that needs no change becomes a file of the table as it is. Any other file is rewritten while it is read.
+Only keys are held in memory, about `MAX_KEYS` of the changes and as many of the table.
+"""
+
+import datetime as dt
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
+from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
+from plugins.files.formats.parquet_tables import conform_table
+from plugins.files.writing.partitions import split_time_unit
+from plugins.lakes.staging import build_case_error, describe_file, encode_keys, read_parquet, write_parquet
+from plugins.lakes.state import PendingCommit, StagedFile
+from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit
+
+MAX_KEYS = 1_000_000
+SMALL_FILE_BYTES, TARGET_FILE_BYTES = 4 << 20, 32 << 20
+"""Compaction merges files below the first size up to the second. An update of one row rewrites its whole file."""
+Item = TypeVar("Item")
+
+
+def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: PendingCommit) -> Schema:
+    """Return the columns that a table has after a commit. Raises Permanent if they cannot hold all rows."""
+    staged = pending.staged
+    stored = Schema() if snapshot is None or (pending.replaces and staged.columns) else snapshot.schema
+    if stored.fields and snapshot and staged.columns and [*snapshot.partition] != [*staged.partition]:
+        raise Permanent(
+            f"the table is partitioned by {[*snapshot.partition]}, not by {[*staged.partition]}; remove `partition`, "
+            f"or run `{table.context.refresh_command}` to replace the table",
+            code="partition",
+        )
+    marks = [Field(DELETED_AT, Type("timestamp"))] if pending.on_delete == "soft_delete" and staged.columns else []
+    versions = [format_columns(stored.fields, ()), staged.columns, format_columns(marks, ())]
+    known, needed = stored.index_fields(), {split_time_unit(text)[0] for text in staged.partition}
+    fields: dict[str, Field] = {}
+    for field in parse_columns(unify_columns(versions, legacy=False)).schema.fields:
+        if field.type == types.NULL and field.name in needed:
+            raise Permanent(f"partition: {field.name} has no value yet; name its type in `types`", code="partition")
+        if field.name.lower() in fields:
+            raise build_case_error(field.name)
+        if (old := known.get(field.name)) and old.type == field.type:
+            fields[field.name.lower()] = old
+        elif table.choose_type(field.type) != field.type:
+            raise build_conflict_error(field.name, f"it would need the type {field.type}")
+        elif field.type != types.NULL:  # such a column appears with its first value
+            fields[field.name.lower()] = Field(field.name, field.type)
+    return Schema(tuple(fields.values()))
+
+
+def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema: pa.Schema) -> Iterator[pa.Table]:
+    """Yield the rows of a file of the snapshot with exactly these columns."""
+    return (conform_table(rows, schema) for rows in table.read_file(snapshot, file, schema.names))
+
+
+def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
+    group, size = list[Item](), 0
+    for item in items:
+        group.append(item)
+        if (size := size + measure(item)) >= limit:
+            yield group
+            group, size = [], 0
+    if group:
+        yield group
+
+
+class _LastChanges:
+    """The keys of some staged files, newest first, each with the number of its file and the time of its change."""
+
+    def __init__(self, tables: Sequence[tuple[int, pa.Table]], key: Sequence[str]) -> None:
+        rows = pa.concat_tables([table for _, table in reversed(tables)])
+        self._keys = encode_keys(rows, key).combine_chunks()
+        self._numbers = pa.concat_arrays([pa.repeat(number, len(table)) for number, table in reversed(tables)])
+        self._times = rows[CHANGED_AT] if CHANGED_AT in rows.column_names else pa.nulls(len(rows))
+
+    def find_later(self, keys: pa.ChunkedArray, numbers: pa.Array) -> tuple[pa.ChunkedArray, pa.ChunkedArray]:
+        """Return for each key whether a file after its own has it, and the time of that change."""
+        found = pc.index_in(keys, self._keys)
+        return pc.greater(self._numbers.take(found), numbers).fill_null(False), self._times.take(found)
+
+
+class TableEdit:
+    """The files that a table will have. `written`: the names of the files that this edit has created."""
+
+    def __init__(self, table: LakeTable[Any], snapshot: Snapshot | None, schema: Schema) -> None:
+        self._table, self._snapshot, self._schema = table, snapshot, schema
+        self._arrow = arrow.to_arrow_schema(Schema(tuple(Field(at.name, at.type) for at in schema.fields)))
+        self._stored = {file.name: file for file in (snapshot.files if snapshot else ())}
+        self._files = dict(self._stored)
+        self._partition = snapshot.partition if snapshot else ()
+        self.written: list[str] = []
+
+    def build_commit(self, marker: int | None = None, *, is_compaction: bool = False) -> TableCommit:
+        return TableCommit(
+            schema=self._schema,
+            partition=self._partition,
+            added=[file for name, file in self._files.items() if name not in self._stored],
+            removed=[file for name, file in self._stored.items() if name not in self._files],
+            marker=marker,
+            is_compaction=is_compaction,
+        )
+
+    def _read_rows(self, file: DataFile, columns: Sequence[str] | None = None) -> Iterator[pa.Table]:
+        schema = self._arrow if columns is None else pa.schema(map(self._arrow.field, columns))
+        if self._snapshot and file.name in self._stored:
+            return read_rows(self._table, self._snapshot, file, schema)
+        return (conform_table(rows, schema) for rows in read_parquet(self._table.store, file.name, columns))
+
+    def _read_columns(self, file: DataFile, columns: Sequence[str]) -> pa.Table:
+        return pa.concat_tables([self._arrow.empty_table().select(columns), *self._read_rows(file, columns)])
+
+    def _replace_files(self, files: Sequence[DataFile], rows: Iterable[pa.Table]) -> DataFile:
+        store, partition = self._table.store, files[0].partition
+        self.written.append(name := write_parquet(store, partition, self._arrow, rows))
+        for file in files:
+            self._files.pop(file.name, None)
+        if (new := describe_file(store, name, partition)[0]).rows:
+            self._files[name] = new
+        return new
+
+    def apply_commit(self, pending: PendingCommit) -> None:
+        staged, old = pending.staged, self._snapshot.schema.fields if self._snapshot else ()
+        files, self._on_delete = list(staged.files), pending.on_delete
+        if pending.replaces:
+            self._files = {}
+        if staged.columns:
+            self._partition = staged.partition
+        if old != self._schema.fields[: len(old)]:
+            for file in list(self._files.values()):
+                self._replace_files([file], self._read_rows(file))
+        while files:
+            end = next((at for at, file in enumerate(files) if file.kind == "truncation"), len(files))
+            described = ((file.kind, self._describe_staged(file)) for file in files[:end])
+            for group in _group_items(described, lambda item: item[1].rows, MAX_KEYS):
+                self._apply_files(group, staged.key)
+            if end < len(files):
+                self._truncate_table()
+            files = files[end + 1 :]
+
+    def _describe_staged(self, staged: StagedFile) -> DataFile:
+        file, schema = describe_file(self._table.store, staged.name, staged.partition)
+        if staged.kind == "rows" and any(field.type != self._arrow.field(field.name).type for field in schema):
+            del self._files[(file := self._replace_files([file], self._read_rows(file))).name]
+        return file
+
+    def _apply_files(self, group: Sequence[tuple[str, DataFile]], key: Sequence[str]) -> None:
+        added = {file.name: number for number, (kind, file) in enumerate(group) if kind == "rows"}
+        self._files |= {file.name: file for kind, file in group if kind == "rows"}
+        if not key:
+            self._remove_equal_rows([file for kind, file in group if kind == "deletes"])
+            return
+        columns = list(dict.fromkeys([*key, *({CHANGED_AT} & {*self._arrow.names})]))
+        tables = {file.name: self._read_columns(file, columns) for _, file in group}
+        changes = {
+            kind: _LastChanges([(n, tables[at.name]) for n, (own, at) in enumerate(group) if own == kind], key)
+            for kind in {kind for kind, _ in group}
+        }
+        firsts = pa.chunked_array([chunk for table in tables.values() for chunk in table[key[0]].chunks])
+        candidates = [at for at in self._files.values() if at.name in added or _may_contain(at, key[0], firsts)]
+        for files in _group_items(candidates, lambda file: file.rows, MAX_KEYS):
+            parts = [tables[at.name].select(key) if at.name in added else self._read_columns(at, key) for at in files]
+            numbers = [pa.repeat(added.get(at.name, -1), len(part)) for at, part in zip(files, parts, strict=True)]
+            keys, start = encode_keys(pa.concat_tables(parts), key), 0
+            found = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
+            nothing = pa.repeat(False, len(keys)), pa.nulls(len(keys))
+            fates = pa.table([found.get("rows", nothing)[0], *found.get("deletes", nothing)], ["old", "gone", "at"])
+            for file, part in zip(files, parts, strict=True):
+                self._change_rows(file, fates.slice(start, len(part)))
+                start += len(part)
+
+    def _change_rows(self, file: DataFile, fates: pa.Table) -> None:
+        """`fates` has for each row: whether it has a newer version, whether it was deleted, and when."""
+        dropped = pc.or_(fates["old"], fates["gone"]) if self._on_delete == "delete" else fates["old"]
+
+        def change_rows() -> Iterator[pa.Table]:
+            start = 0
+            for rows in self._read_rows(file):
+                fate = fates.slice(start, len(rows))
+                marked = rows if self._on_delete == "delete" else self._mark_rows(rows, fate["gone"], fate["at"])
+                yield marked.filter(pc.invert(dropped.slice(start, len(rows))))
+                start += len(rows)
+
+        if pc.all(dropped).as_py():
+            del self._files[file.name]
+        elif pc.any(pc.or_(dropped, fates["gone"])).as_py():
+            self._replace_files([file], change_rows())
+
+    def _mark_rows(self, rows: pa.Table, deleted: pa.Array, changed_at: pa.Array | None = None) -> pa.Table:
+        marks = {CHANGE: "delete", CHANGED_AT: changed_at}
+        if self._on_delete == "soft_delete":
+            now = dt.datetime.fromtimestamp(self._table.context.clock(), dt.UTC)
+            marks[DELETED_AT] = rows[DELETED_AT].fill_null(now)
+        for name, mark in marks.items():
+            if name in rows.column_names and mark is not None:
+                column = pc.coalesce(pc.if_else(deleted, mark, rows[name]), rows[name])
+                rows = rows.set_column(rows.column_names.index(name), name, column)
+        return rows
+
+    def _truncate_table(self) -> None:
+        if self._on_delete == "delete":
+            self._files = {}
+        for file in list(self._files.values()):
+            self._replace_files([file], (self._mark_rows(at, pa.repeat(True, len(at))) for at in self._read_rows(file)))
+
+    def _remove_equal_rows(self, deletes: Sequence[DataFile]) -> None:
+        """In a table without a key, remove one row for each deleted one."""
+        names = self._arrow.names
+        tables = (rows for file in deletes for rows in self._read_rows(file))
+        wanted = Counter(value for rows in tables for value in encode_keys(rows, names).to_pylist())
+
+        def take_row(value: Any) -> bool:
+            if is_wanted := wanted[value] > 0:
+                wanted[value] -= 1
+            return is_wanted
+
+        for file in list(self._files.values()) if wanted else ():
+            gone = [take_row(at) for rows in self._read_rows(file) for at in encode_keys(rows, names).to_pylist()]
+            flags = pa.array(gone, pa.bool_())
+            self._change_rows(file, pa.table({"old": flags, "gone": flags}))
+        if wanted.total():
+            remedy = f"to load it again, run `{self._table.context.refresh_command}`"
+            raise Permanent(f"the table has no row with the values of a deleted one; {remedy}", code="sink-behind")
+
+    def compact_files(self, threshold: int) -> None:
+        """Merge the small files of each partition that has at least `threshold` of them."""
+        partitions: dict[tuple[Any, ...], list[DataFile]] = {}
+        for file in self._files.values():
+            if file.size < SMALL_FILE_BYTES:
+                partitions.setdefault(tuple(map(file.partition.get, self._partition)), []).append(file)
+        for small in (files for files in partitions.values() if len(files) >= threshold):
+            for files in _group_items(small, lambda file: file.size, TARGET_FILE_BYTES):
+                if len(files) > 1:
+                    self._replace_files(files, (rows for file in files for rows in self._read_rows(file)))
+
+
+def _may_contain(file: DataFile, column: str, values: pa.ChunkedArray) -> bool:
+    if column not in file.bounds or not pa.types.is_integer(values.type):
+        return True
+    low, high, _ = file.bounds[column]
+    return bool(pc.any(pc.and_(pc.greater_equal(values, low), pc.less_equal(values, high))).as_py())

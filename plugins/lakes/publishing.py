@@ -1,0 +1,235 @@
+"""Decides on the commits of a task, and carries them out. All methods run in threads.
+
+A commit has three steps, and any node can take the last two:
+
+1. A compare-and-set of `TaskState` lists it as pending, together with the new position or the published shards.
+2. One table commit adds the rows and stores the commit's marker, unless the table has that marker already. It fails if
+   the table has changed since the marker was read, so a frozen node cannot repeat it.
+3. `TaskState` forgets it.
+"""
+
+import contextlib
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary
+from plugins.files.formats.parquet_columns import unify_columns
+from plugins.lakes.merging import TableEdit, choose_schema
+from plugins.lakes.state import PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
+from plugins.lakes.table import LakeTable, Snapshot, TableCommit
+from plugins.runs import Publication, decide_publication, rank_run
+
+MAX_COMMIT_ATTEMPTS = 10
+EXPIRY_INTERVAL = 3600
+"""The most seconds between two searches for expired snapshots, while a task commits."""
+TRUNCATION = StagedRows(files=[StagedFile("", "truncation")])
+
+
+def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
+    """Put files one after the other. Raises Permanent if their columns conflict."""
+    listed = list(parts)
+    last = next((part for part in reversed(listed) if part.columns), StagedRows())
+    columns = unify_columns([part.columns for part in listed], legacy=False)
+    return replace(last, columns=columns, files=[file for part in listed for file in part.files])
+
+
+def load_writable(table: LakeTable[Any]) -> Snapshot | None:
+    if (snapshot := table.load()) and snapshot.obstacle:
+        reason = f"the table cannot be written, because {snapshot.obstacle}"
+        raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="sink-unwritable")
+    return snapshot
+
+
+def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdit, change: TableCommit) -> bool:
+    """Commit, and remove the files of the edit that the table does not get. After an error, it may have got them."""
+    is_done = table.commit(snapshot, change)
+    table.store.remove_files({*edit.written} - {file.name for file in change.added if is_done})
+    return is_done
+
+
+class TablePublisher:
+    """`get_table`: returns the table for a key of `TaskState.tables`."""
+
+    def __init__(self, folder: TaskFolder, get_table: Callable[[str], LakeTable[Any]]) -> None:
+        self.folder, self.get_table = folder, get_table
+
+    def add_commits(self, state: TaskState, commits: Mapping[str, PendingCommit], generation: int) -> TaskState:
+        """Return the state with further pending commits. Raises Permanent if a table would refuse one."""
+        tables, pending = dict(state.tables), dict(state.pending)
+        for name, wanted in commits.items():
+            table, record, commit = self.get_table(name), tables.get(name), wanted
+            deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
+            if record is None or deletes or not commit.continues:
+                snapshot = load_writable(table)
+                is_empty = not (snapshot and snapshot.rows)
+                record = replace(record, is_owned=record.is_owned or is_empty) if record else None
+                record = record or TableRecord(is_owned=is_empty)
+                if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
+                    commit = _spare_foreign_rows(table, commit)
+                choose_schema(table, snapshot, commit)
+            # The clock keeps markers rising even if the state was lost.
+            last = max(record.marker, pending[name].marker if name in pending else 0)
+            pending[name] = replace(commit, marker=max(last + 1, int(table.context.clock() * 1e6)))
+            tables[name] = replace(record, generation=generation)
+        return replace(state, tables=tables, pending=pending)
+
+    def finish_commits(self) -> TaskState:
+        """Carry out the pending commits, and return a state without any."""
+        while (state := self.folder.state.read()).pending:
+            done = {name: self._finish_commit(name, state) for name in state.pending}
+
+            def forget_commits(now: TaskState, old: TaskState = state, done: Any = done) -> TaskState:
+                own = {name for name, commit in old.pending.items() if now.pending.get(name) == commit}
+                pending = {name: commit for name, commit in now.pending.items() if name not in own}
+                return replace(now, pending=pending, tables=now.tables | {name: done[name] for name in own})
+
+            self.folder.state.update(forget_commits)
+        return state
+
+    def _finish_commit(self, name: str, state: TaskState) -> TableRecord:
+        table, commit, record = self.get_table(name), state.pending[name], state.tables[name]
+        for attempt in range(MAX_COMMIT_ATTEMPTS):
+            snapshot = load_writable(table)
+            if snapshot and snapshot.marker == commit.marker:
+                return self._maintain_table(table, snapshot, replace(record, marker=commit.marker, rows=snapshot.rows))
+            if self.folder.state.read().pending.get(name) != commit:
+                return record
+            _require_earlier_commits(table, snapshot, commit, record)
+            if not (schema := choose_schema(table, snapshot, commit)).fields:
+                return record
+            edit = TableEdit(table, snapshot, schema)
+            try:
+                edit.apply_commit(commit)
+            except FileNotFoundError as error:  # another node has been faster, and has removed the staged files
+                table.store.remove_files(edit.written)
+                if (now := table.load()) and now.version != (snapshot and snapshot.version):
+                    continue
+                remedy = f"restore it, or run `{table.context.refresh_command}`"
+                raise Permanent(f"{table.options.path}: {error}; {remedy}", code="sink-lost") from None
+            if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
+                table.store.remove_files({at.name for at in commit.staged.files} - {at.name for at in change.added})
+            else:
+                time.sleep(random.uniform(0, 0.05 * attempt))  # noqa: S311 -- not a secret
+        raise Retryable(f"{table.options.path}: other writers keep changing the table", code="conflict")
+
+    def _maintain_table(self, table: LakeTable[Any], snapshot: Snapshot, record: TableRecord) -> TableRecord:
+        """Compact and expire. The rows are committed, so a failure is only a warning, and the next commit retries."""
+        options, now = table.options, table.context.clock()
+        try:
+            edit = TableEdit(table, snapshot, snapshot.schema)
+            if options.compact_files:
+                edit.compact_files(options.compact_files)
+            if edit.written:
+                commit_edit(table, snapshot, edit, edit.build_commit(is_compaction=True))
+            if options.retention_days != "forever" and record.is_owned:
+                seconds = options.retention_days * 86400
+                if abs(now - record.expired_at) >= min(EXPIRY_INTERVAL, seconds):
+                    table.expire(seconds)
+                    return replace(record, expired_at=now)
+        except (CollectError, OSError) as error:
+            table.context.log("the table could not be compacted or expired", level="warning", error=str(error))
+        return record
+
+    # ---- runs
+
+    def publish_run(self, run: RunSummary) -> None:
+        run_folder = self.folder.locate_run(run.generation, run.run)
+
+        def add_run(state: TaskState) -> TaskState:
+            publication = decide_publication(run, state.published)
+            if publication is Publication.LATE and state.published:
+                _check_superseded(run, state.published, is_stored=bool(self.folder.list_published(run_folder)))
+            earlier = state.shards if state.published == (run.generation, run.run) else None
+            shards = [shard for shard in run.shards if shard not in (earlier or ())]
+            if publication in (Publication.LATE, Publication.DEFER) or (earlier is not None and not shards):
+                return state
+            commits = self._plan_commits(state, run, shards, replaces=publication is Publication.REPLACE)
+            if any(name not in commits or not commits[name].replaces for name in state.pending):
+                return add_run(self.finish_commits())
+            state = self.add_commits(state, commits, run.generation)
+            self.folder.mark_published(run_folder, shards)
+            return replace(state, published=(run.generation, run.run), shards=[*(earlier or ()), *shards])
+
+        self.folder.state.update(add_run)
+        if published := self.finish_commits().published:
+            self.discard_runs(before=published)
+
+    def _plan_commits(
+        self, state: TaskState, run: RunSummary, shards: Sequence[str], *, replaces: bool
+    ) -> dict[str, PendingCommit]:
+        if (state.log.generation, state.log.run) == (run.generation, run.run):
+            return {}  # changes are visible from their commit on
+        run_folder = self.folder.locate_run(run.generation, run.run)
+        states = [self.folder.open_shard(run_folder, shard).read() for shard in shards]
+        is_first = state.published != (run.generation, run.run)
+        if is_first and not all(at.run for at in states) and sum(at.records for at in states) < run.records:
+            remedy = "restore the folder and retry, or submit the task again"
+            raise Retryable(f"records that this run committed are missing; {remedy}", code="sink-lost")
+        commits = {}
+        for name in {name for at in states for name in at.tables} | ({""} & {*state.tables} if replaces else set()):
+            staged = join_staged(at.tables[name] for at in states if name in at.tables)
+            on_delete = self.get_table(name).options.on_delete if staged.key or run.key else "delete"
+            starts_over = state.published is not None and state.published[0] != run.generation
+            if replaces and on_delete == "soft_delete" and not starts_over:
+                commits[name] = PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
+            else:
+                drops = replaces and (starts_over or on_delete == "delete")
+                commits[name] = PendingCommit(staged=staged, replaces=drops, on_delete=on_delete)
+        return commits
+
+    def discard_runs(self, before: tuple[int, str] | None) -> None:
+        """Forget the runs before this one, or else all that have published nothing, and remove their staged files."""
+        for run_folder in self.folder.list_runs():
+            if before and run_folder == self.folder.locate_run(*before):
+                continue
+            shards, published = self.folder.read_shards(run_folder), self.folder.list_published(run_folder)
+            ranks = [rank_run(shard.generation, shard.run) for shard in shards.values() if shard.run]
+            if any(rank > rank_run(*before) for rank in ranks) or (shards and not ranks) if before else published:
+                continue
+            for shard in (shard for name, shard in shards.items() if name not in published):
+                for name, staged in shard.tables.items():
+                    self.get_table(name).store.remove_files(file.name for file in staged.files)
+            self.folder.store.remove_folder(f"{run_folder}/shards")  # first, or their files would seem unpublished
+            self.folder.store.remove_folder(run_folder)
+
+
+def _check_superseded(run: RunSummary, published: tuple[int, str], *, is_stored: bool) -> None:
+    if run.records and not (run.replaces or is_stored) and published[0] == run.generation:
+        reason = f"run {run.run} was superseded by run {published[1]}, which was published first"
+        raise Permanent(f"{reason}; its records may have been discarded: submit the task again", code="superseded")
+
+
+def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> PendingCommit:
+    """Return a commit that only upserts, if the user has not asked for deletes. Otherwise raise Permanent."""
+    if commit.staged.key and commit.on_delete == "keep" and not commit.continues:
+        return replace(commit, replaces=False)
+    raise Permanent(
+        f"{table.options.path}: the table has rows that this task has not written, and they would be deleted; choose "
+        'another table, delete its rows yourself, or use mode = "append"',
+        code="table-taken",
+    )
+
+
+def _require_earlier_commits(
+    table: LakeTable[Any], snapshot: Snapshot | None, commit: PendingCommit, record: TableRecord
+) -> None:
+    if commit.continues and not commit.replaces and (loss := describe_loss(snapshot, record, min_rows=1)):
+        remedy = f"to load it again, run `{table.context.refresh_command}`"
+        raise Permanent(f"{table.options.path}: {loss}; {remedy}", code="sink-behind")
+
+
+def describe_loss(snapshot: Snapshot | None, record: TableRecord, *, min_rows: int) -> str:
+    """Say how a table differs from what the task has left; "" if it does not. `min_rows`: fewer rows are a loss."""
+    if not record.marker:
+        return ""
+    if snapshot is None:
+        return "the table does not exist"
+    if snapshot.marker != record.marker:
+        return "the table was replaced or restored since the last commit of this task"
+    if snapshot.rows < min(min_rows, record.rows):
+        return f"the table has {snapshot.rows:,} rows, but had {record.rows:,}"
+    return ""
