@@ -143,7 +143,7 @@ dist: $(VENV)/ready
 	cd dist && sha256sum *.whl *.tar.gz | tee SHA256SUMS
 
 connectors: $(VENV)/ready
-	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py $(PYTEST_ARGS)
+	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py tests/connectors/warehouses.py $(PYTEST_ARGS)
 
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster

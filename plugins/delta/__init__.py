@@ -1,5 +1,5 @@
 """Delta Lake tables, on the base in `plugins.lakes`. Needs the extra `delta`.
 
-    plugin   the source, the sink and their options
-    table    reads the log with the package deltalake, and adds commits to it
+plugin   the source, the sink and their options
+table    reads the log with the package deltalake, and adds commits to it
 """

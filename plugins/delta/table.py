@@ -7,6 +7,7 @@ the version of an application transaction, which checkpoints keep.
 
 import contextlib
 import datetime as dt
+import math
 import uuid
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
@@ -19,7 +20,7 @@ from collect_node.plugin.exact_json import to_text
 from plugins.files.stores.address import is_url
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.table import DataFile, LakeOptions, LakeTable, Snapshot, TableCommit
+from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -28,12 +29,12 @@ if TYPE_CHECKING:
 LOG_FOLDER = "_delta_log"
 CHECKPOINT_INTERVAL = 50
 """Commits between two checkpoints. Each load of the table reads the commits after the last one."""
+RETENTION = "collect.retentionDays"
+REMOVAL_RETENTION, LOG_RETENTION = "delta.deletedFileRetentionDuration", "delta.logRetentionDuration"
 DERIVED = "collect.partition"
 """In the metadata of a column that holds a part of a time, such as `sold_month`: its entry of `partition`."""
-_NAMES = {
-    **{"int8": "byte", "int16": "short", "int32": "integer", "int64": "long", "float32": "float", "float64": "double"},
-    **{"text": "string", "datetime": "timestamp_ntz", "null": "void"},
-}
+_NAMES = {"int8": "byte", "int16": "short", "int32": "integer", "int64": "long", "float32": "float"}
+_NAMES |= {"float64": "double", "text": "string", "datetime": "timestamp_ntz", "null": "void"}
 _KINDS = {name: kind for kind, name in _NAMES.items()}
 _KNOWN_FEATURES = {
     *("appendOnly", "invariants", "checkConstraints", "generatedColumns", "changeDataFeed", "columnMapping"),
@@ -87,10 +88,10 @@ class _Log(msgspec.Struct):
     masks: "dict[str, pa.Array] | None" = None
 
 
-class DeltaLakeTable(LakeTable[LakeOptions]):
+class DeltaLakeTable(LakeTable[Any]):
     partitions_empty_text = False
-    _uri: str
-    _storage: dict[str, str] | None = None
+    uri: str
+    storage: dict[str, str] | None = None
 
     @classmethod
     async def open(cls, context: PluginContext, writer: str = "") -> Self:
@@ -98,11 +99,11 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
         if is_url(path):
             s3 = context.options.s3 or S3()
             bucket, _, folder = path.removeprefix("s3://").partition("/")
-            table._uri = f"s3://{bucket}/{quote(folder)}"
-            table._storage = build_storage_options(s3, await check_network(context, s3))
+            table.uri = f"s3://{bucket}/{quote(folder)}"
+            table.storage = build_storage_options(s3, await check_network(context, s3))
         else:
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
-            table._uri = context.roots.resolve(path).as_uri()
+            table.uri = context.roots.resolve(path).as_uri()
         return table
 
     @contextlib.contextmanager
@@ -124,7 +125,7 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
         if not any(name[0].isdigit() for name in self.store.list_files(LOG_FOLDER)):
             return None
         with self._translate_errors():
-            table = DeltaTable(self._uri, version, self._storage)
+            table = DeltaTable(self.uri, version, self.storage)
             fields = {field["name"]: field for field in msgspec.json.decode(table.schema().to_json())["fields"]}
             columns = table.metadata().partition_columns
             partition = [fields[name]["metadata"].get(DERIVED, name) for name in columns]
@@ -168,7 +169,7 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
 
     def _locate_file(self, path: str) -> str:
         """Return the name of a file within the folder. A path in the log is a URI, which may be absolute."""
-        name = unquote(path).removeprefix(f"{unquote(self._uri).rstrip('/')}/")
+        name = unquote(path).removeprefix(f"{unquote(self.uri).rstrip('/')}/")
         if name.startswith(("/", "file:")) or is_url(name) or ".." in name.split("/"):
             reason = f"the table has a file outside of its folder, as a shallow clone does: {urlsplit(name).path}"
             raise Permanent(f"{self.options.path}: {reason}; use the original table", code="table")
@@ -214,14 +215,15 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
         return log.masks[name.rpartition("/")[2]]
 
     def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
-        now, log = int(self.context.clock() * 1000), base and base.handle
+        now, log = int(self.context.clock() * 1000), base.handle if base else None
         if log and change.removed and not change.is_compaction and _get_settings(log).get("delta.appendOnly") == "true":
             reason = "rows would change, but the table has delta.appendOnly; unset it, or use another mode"
             raise Permanent(f"{self.options.path}: {reason}", code="sink-unwritable")
         operation = "OPTIMIZE" if change.is_compaction else "WRITE"
         info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
         actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
-        if base is None or (base.schema.fields, [*base.partition]) != (change.schema.fields, [*change.partition]):
+        layout = base and (base.schema.fields, [*base.partition], _get_settings(base.handle))
+        if layout != (change.schema.fields, [*change.partition], self._choose_settings(log)):
             actions += self._describe_table(log, change, now)
         if change.marker is not None:  # without a time, it never expires
             actions.append({"txn": {"appId": self.writer, "version": change.marker}})
@@ -232,7 +234,7 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
             statistics = _format_statistics(file, change.schema)
             actions.append({"add": {**_describe_file(file, change), "modificationTime": now, "stats": statistics}})
         version = base.version + 1 if base else 0
-        if base is None:
+        if base is None and not is_url(self.options.path):
             self.store.make_folder(LOG_FOLDER)
         if not self._is_latest(base) or not self.store.create_exclusive(
             f"{LOG_FOLDER}/{version:020d}.json", b"".join(msgspec.json.encode(action) + b"\n" for action in actions)
@@ -269,19 +271,27 @@ class DeltaLakeTable(LakeTable[LakeOptions]):
             "format": {"provider": "parquet", "options": {}},
             "schemaString": (text := to_text({"type": "struct", "fields": fields})),
             "partitionColumns": [*map(_name_partition_column, change.partition)],
-            "configuration": _get_settings(log) if log else {},
+            "configuration": self._choose_settings(log),
             "createdTime": known.created_time if known else now,
         }
         return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in text), {"metaData": metadata}]
 
+    def _choose_settings(self, log: _Log | None) -> dict[str, str]:
+        """In a table of our making, let the log remember snapshots and removed files until `expire` has seen them."""
+        settings, retention = _get_settings(log) if log else {RETENTION: ""}, self.options.retention_days
+        if settings.get(RETENTION, str(retention)) == str(retention):
+            return settings
+        days = 36500 if retention == "forever" else math.ceil(retention) + 7
+        intervals = {REMOVAL_RETENTION: f"interval {days} days", LOG_RETENTION: f"interval {days} days"}
+        return {**settings, RETENTION: str(retention), **intervals}
+
     def expire(self, seconds: float) -> None:
-        """The log keeps its own retention, `delta.logRetentionDuration`."""
         from deltalake import DeltaTable
 
         with self._translate_errors():
-            table = DeltaTable(self._uri, storage_options=self._storage)
-            hours = -int(-seconds // 3600)
-            is_set = "delta.deletedFileRetentionDuration" in table.metadata().configuration
+            table = DeltaTable(self.uri, storage_options=self.storage)
+            hours = math.ceil(seconds / 3600)
+            is_set = {REMOVAL_RETENTION, RETENTION} & {*table.metadata().configuration} == {REMOVAL_RETENTION}
             expired = table.vacuum(None if is_set else hours, dry_run=True, enforce_retention_duration=False)
             table.cleanup_metadata()
         self.store.remove_files(map(self._locate_file, expired))

@@ -5,7 +5,6 @@ from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, arrow
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
@@ -15,7 +14,7 @@ from plugins.lakes.merging import TableEdit, choose_schema, read_rows
 from plugins.lakes.publishing import commit_edit, load_writable
 from plugins.lakes.staging import RowBuffer, encode_keys
 from plugins.lakes.state import PendingCommit
-from plugins.lakes.table import DELETED_AT, LakeTable, Snapshot
+from plugins.lakes.table import DELETED_AT, LakeTable, OnDelete, Snapshot
 
 
 def read_live_rows(
@@ -26,12 +25,12 @@ def read_live_rows(
         return
     schema = arrow.to_arrow_schema(snapshot.schema)
     added = {DELETED_AT, *((CHANGE, CHANGED_AT) if copy.changes else ())} & {*schema.names}
+    firsts = [first for first, *_ in selection.keys or ()]
+    is_integer = bool(firsts) and all(type(first) is int for first in firsts)
     for file in sorted(snapshot.files, key=lambda file: file.name):
-        low, high, _ = file.bounds.get(copy.key[0] if copy.key else "", (None, None, 0))
-        firsts = [first for first, *_ in selection.keys or ()]
-        if low is not None and high is not None and firsts and all(type(at) is int for at in firsts):
-            if not any(low <= first <= high for first in firsts):
-                continue
+        limits = file.bounds.get(copy.key[0]) if is_integer else None
+        if limits and not any(limits[0] <= first <= limits[1] for first in firsts):
+            continue
         for rows in read_rows(table, snapshot, file, schema):
             live = rows.filter(rows[DELETED_AT].is_null()) if DELETED_AT in added else rows
             live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True)) if CHANGE in added else live
@@ -45,8 +44,10 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int
     if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
         return None
     stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
-    on_delete = table.options.on_delete if copy.changes or table.options.on_delete != "keep" else "delete"
-    buffer = RowBuffer(table, stored, snapshot.partition if snapshot else table.options.partition, is_mirror=copy.changes)
+    on_delete: OnDelete = table.options.on_delete if copy.changes or table.options.on_delete != "keep" else "delete"
+    buffer = RowBuffer(
+        table, stored, snapshot.partition if snapshot else table.options.partition, is_mirror=copy.changes
+    )
     deleted = Batch("", [dict(zip(copy.key, key, strict=True)) for key in repair.deleted], None, None)
     try:
         for batch in (at for at in (deleted, repair.rows) if at.records):

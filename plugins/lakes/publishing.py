@@ -8,7 +8,6 @@ A commit has three steps, and any node can take the last two:
 3. `TaskState` forgets it.
 """
 
-import contextlib
 import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,7 +19,7 @@ from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.lakes.merging import TableEdit, choose_schema
 from plugins.lakes.state import PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
-from plugins.lakes.table import LakeTable, Snapshot, TableCommit
+from plugins.lakes.table import LakeTable, OnDelete, Snapshot, TableCommit
 from plugins.runs import Publication, decide_publication, rank_run
 
 MAX_COMMIT_ATTEMPTS = 10
@@ -113,7 +112,7 @@ class TablePublisher:
             if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
                 table.store.remove_files({at.name for at in commit.staged.files} - {at.name for at in change.added})
             else:
-                time.sleep(random.uniform(0, 0.05 * attempt))  # noqa: S311 -- not a secret
+                time.sleep(random.uniform(0, 0.05 * attempt))
         raise Retryable(f"{table.options.path}: other writers keep changing the table", code="conflict")
 
     def _maintain_table(self, table: LakeTable[Any], snapshot: Snapshot, record: TableRecord) -> TableRecord:
@@ -142,7 +141,7 @@ class TablePublisher:
         def add_run(state: TaskState) -> TaskState:
             publication = decide_publication(run, state.published)
             if publication is Publication.LATE and state.published:
-                _check_superseded(run, state.published, is_stored=bool(self.folder.list_published(run_folder)))
+                self._check_superseded(run, state.published)
             earlier = state.shards if state.published == (run.generation, run.run) else None
             shards = [shard for shard in run.shards if shard not in (earlier or ())]
             if publication in (Publication.LATE, Publication.DEFER) or (earlier is not None and not shards):
@@ -172,7 +171,7 @@ class TablePublisher:
         commits = {}
         for name in {name for at in states for name in at.tables} | ({""} & {*state.tables} if replaces else set()):
             staged = join_staged(at.tables[name] for at in states if name in at.tables)
-            on_delete = self.get_table(name).options.on_delete if staged.key or run.key else "delete"
+            on_delete: OnDelete = self.get_table(name).options.on_delete if staged.key or run.key else "delete"
             starts_over = state.published is not None and state.published[0] != run.generation
             if replaces and on_delete == "soft_delete" and not starts_over:
                 commits[name] = PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
@@ -181,26 +180,31 @@ class TablePublisher:
                 commits[name] = PendingCommit(staged=staged, replaces=drops, on_delete=on_delete)
         return commits
 
+    def _check_superseded(self, run: RunSummary, published: tuple[int, str]) -> None:
+        """Raise Permanent if the table lacks the records of an appending run, because a newer one came first."""
+        self.discard_runs(before=published)
+        if not run.replaces and published[0] == run.generation and self.folder.is_discarded(run.generation, run.run):
+            reason = f"run {run.run} was superseded by run {published[1]}, which was published first"
+            raise Permanent(f"{reason}; its records were discarded: submit the task again", code="superseded")
+
     def discard_runs(self, before: tuple[int, str] | None) -> None:
         """Forget the runs before this one, or else all that have published nothing, and remove their staged files."""
         for run_folder in self.folder.list_runs():
             if before and run_folder == self.folder.locate_run(*before):
                 continue
-            shards, published = self.folder.read_shards(run_folder), self.folder.list_published(run_folder)
+            # The marks are removed after the shards, so another node cannot make a published shard seem staged.
+            published, shards = self.folder.list_published(run_folder), self.folder.read_shards(run_folder)
             ranks = [rank_run(shard.generation, shard.run) for shard in shards.values() if shard.run]
-            if any(rank > rank_run(*before) for rank in ranks) or (shards and not ranks) if before else published:
+            is_older = before and (ranks[0] < rank_run(*before) if ranks else published)
+            if not (is_older or (before is None and not published)):
                 continue
-            for shard in (shard for name, shard in shards.items() if name not in published):
+            for shard in (shard for name, shard in shards.items() if name not in published and shard.records):
+                if before:
+                    self.folder.mark_discarded(shard.generation, shard.run)
                 for name, staged in shard.tables.items():
                     self.get_table(name).store.remove_files(file.name for file in staged.files)
-            self.folder.store.remove_folder(f"{run_folder}/shards")  # first, or their files would seem unpublished
+            self.folder.store.remove_folder(f"{run_folder}/shards")
             self.folder.store.remove_folder(run_folder)
-
-
-def _check_superseded(run: RunSummary, published: tuple[int, str], *, is_stored: bool) -> None:
-    if run.records and not (run.replaces or is_stored) and published[0] == run.generation:
-        reason = f"run {run.run} was superseded by run {published[1]}, which was published first"
-        raise Permanent(f"{reason}; its records may have been discarded: submit the task again", code="superseded")
 
 
 def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> PendingCommit:

@@ -125,20 +125,24 @@ class LakeSink(Sink[OptionsT]):
     async def open(self, context: SinkContext) -> Checkpoint:
         self._shard, self._publisher = context, await self._open_task(context.task)
         self._is_mirror = context.changes and context.mode == "upsert"
-        self._state = await self._read_state(context.task)
-        if context.changes and self._state.log.generation == context.generation:
-            self._state = await self._run(self._publisher.finish_commits)
+        if context.changes:
+            await self._update_state(context.task, self._claim_log)
+        read_state = self._publisher.finish_commits if context.changes else self._publisher.folder.state.read
+        self._state = await self._run(read_state)
         folder = self._publisher.folder
         self._file = folder.open_shard(folder.locate_run(context.generation, context.run), context.shard)
-        self._stored = self._select_log(self._state) if context.changes else await self._run(self._file.read)
+        self._stored = self._claim_log(self._state).log if context.changes else await self._run(self._file.read)
         return Checkpoint(self._stored.position, self._stored.records, self._stored.max_cursor)
 
-    def _select_log(self, state: TaskState) -> ShardState:
-        """Return the checkpoint of this run. It continues the loads of the run before."""
-        log, own = state.log, (self._shard.generation, self._shard.run)
-        if log.run and rank_run(log.generation, log.run) > rank_run(*own):
-            raise Permanent(f"run {self._shard.run} was superseded by run {log.run}", code="superseded")
-        return log if (log.generation, log.run) == own else ShardState(tables=log.tables)
+    def _claim_log(self, state: TaskState) -> TaskState:
+        """Give the checkpoint to this run, which shuts out older ones. It continues their loads."""
+        log, generation, run = state.log, self._shard.generation, self._shard.run
+        if (log.generation, log.run) == (generation, run):
+            return state
+        if log.run and rank_run(log.generation, log.run) > rank_run(generation, run):
+            raise Permanent(f"run {run} was superseded by run {log.run}", code="superseded")
+        pending = state.pending if log.generation == generation else {}  # a full refresh gets past a commit that fails
+        return replace(state, log=ShardState(generation=generation, run=run, tables=log.tables), pending=pending)
 
     async def _get_buffer(self, batch: Batch) -> "RowBuffer":
         from plugins.lakes.publishing import load_writable
@@ -207,7 +211,7 @@ class LakeSink(Sink[OptionsT]):
 
         shard, staged = self._shard, {target: buffer.take_files() for target, buffer in self._buffers.items()}
         records, actions, self._records, self._actions = self._records, self._actions, 0, []
-        attempts = []
+        attempts: list[ShardState] = []
 
         def advance_shard(old: ShardState) -> ShardState:
             if not is_same_position(old.position, expected):
@@ -223,15 +227,19 @@ class LakeSink(Sink[OptionsT]):
             return replace(advance_shard(old), tables=old.tables | new)
 
         def add_changes(old: TaskState) -> TaskState:
-            log = advance_shard(self._select_log(old))
-            kept = old if old.log.generation == shard.generation else replace(old, pending={})
-            return self._add_changes(replace(kept, log=log), staged, actions)
+            return self._add_changes(replace(old, log=advance_shard(self._claim_log(old).log)), staged, actions)
 
         if not shard.changes:
             self._stored = self._file.update(add_files)
             return
         self._publisher.folder.state.update(add_changes)
+        self._finish_changes(actions)
+
+    def _finish_changes(self, actions: Sequence[tuple[str, ChangeStep]]) -> None:
+        """Commit to the tables, and forget the loads that were swapped in or have begun again."""
         self._state = self._publisher.finish_commits()
+        for name in {name for name, step in actions if step.action == "begin"} & {*self._stored.tables}:
+            self._tables[name].store.remove_files(file.name for file in self._stored.tables[name].files)
         self._stored = self._state.log
         swapped = {name for name, step in actions if step.action == "swap"}
         self._buffers = {target: buffer for target, buffer in self._buffers.items() if target[0] not in swapped}
@@ -350,7 +358,7 @@ class LakeSink(Sink[OptionsT]):
         return await self._open_table(self._name_table(copy.stream))
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        stored, record = await super().describe_copy(copy), None
+        stored = await super().describe_copy(copy)
         snapshot = await self._run((await self._open_copy(copy)).load)
         record = (await self._read_state(copy.task)).tables.get(self._name_table(copy.stream))
         added = (DELETED_AT, CHANGE, CHANGED_AT) if copy.changes else (DELETED_AT,)

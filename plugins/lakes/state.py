@@ -3,6 +3,7 @@
     _collect/<task>/task/<n>                       `TaskState`
     _collect/<task>/runs/<run>/shards/<shard>/<n>  `ShardState`
     _collect/<task>/runs/<run>/published/<id>      shards whose files a table may have, so they must not be deleted
+    _collect/<task>/discarded/<run>                a run that was overtaken before it was published
 
 Query engines and their clean-up commands ignore folders whose names begin with `_`. Each state is a series of numbered
 files, of which the highest counts. Only one writer can create the next number, which makes it a compare-and-set.
@@ -176,6 +177,13 @@ class TaskFolder:
 
     def is_published(self, run_folder: str, shard: str) -> bool:
         return to_file_name(shard) in self.list_published(run_folder)
+
+    def mark_discarded(self, generation: int, run: str) -> None:
+        self.store.make_folder(f"{self._folder}/discarded")
+        self.store.replace_file(f"{self._folder}/discarded/{generation}-{to_file_name(run)}", b"")
+
+    def is_discarded(self, generation: int, run: str) -> bool:
+        return self.store.has_file(f"{self._folder}/discarded/{generation}-{to_file_name(run)}")
 
     def list_other_writers(self) -> list[str]:
         """List the folders of the other tasks that have committed to the table."""

@@ -187,6 +187,15 @@ class Bucket:
         return None if status else Retryable(unreachable, code="unreachable")
 
 
+def build_storage_options(options: S3, address: str) -> dict[str, str]:
+    """Return the options for a library that has its own copy of obstore's client, as deltalake does."""
+    keys = {"aws_access_key_id": options.access_key, "aws_secret_access_key": options.secret_key}
+    keys = keys | {"aws_session_token": options.session_token} if options.session_token else keys
+    client = {name: str(value) for name, value in _pin_to_endpoint(options.url, address).items() if value}
+    signing = keys if options.access_key else {"aws_skip_signature": "true"}
+    return {"aws_endpoint_url": options.url, "aws_region": options.region, **signing, **client}
+
+
 class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 

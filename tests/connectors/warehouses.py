@@ -1,0 +1,76 @@
+"""`make connectors`: the flights go into an analytical table on three nodes, while one is killed and one is frozen.
+
+To prove another sink, add an entry to `DESTINATIONS`.
+"""
+
+import asyncio
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pytest
+
+from tests.plugins.lakes.formats import read_delta
+from tests.scenarios import flights
+from tests.scenarios.mesh import (
+    Mesh,
+    fetch_cluster,
+    list_executors,
+    submit_task,
+    wait_for_end,
+    wait_for_records,
+    wait_until,
+)
+
+pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
+
+KEY = [name for name, _ in flights.KEY]
+
+
+class Destination(NamedTuple):
+    """`sink`: its table in the task. `read`: all rows below this root, by a reader that is not our code.
+
+    `freezes`: False if a frozen writer would hold a lock, so that a node is only killed.
+    """
+
+    sink: dict[str, Any]
+    read: Callable[[Path], pa.Table]
+    freezes: bool = True
+
+
+DESTINATIONS = {
+    "delta": Destination(
+        {"plugin": "delta", "path": "out", "partition": ["origin"]}, lambda root: read_delta(root, "out")
+    ),
+    "delta-upsert": Destination(
+        {"plugin": "delta", "path": "out", "mode": "upsert", "key": KEY}, lambda root: read_delta(root, "out")
+    ),
+}
+
+
+@pytest.mark.parametrize("name", DESTINATIONS)
+async def test_each_flight_is_stored_once_with_one_node_killed_and_one_frozen(tmp_path: Path, name: str) -> None:
+    destination = DESTINATIONS[name]
+    flights.copy_source(tmp_path / "root")
+    async with Mesh(tmp_path) as mesh:
+        task = (await submit_task(mesh.nodes[0], {**flights.make_spec(rate=15_000), "sink": destination.sink})).id
+        await wait_for_records(mesh.nodes[0], task, flights.ROWS // 5)
+        executors = await list_executors(mesh.nodes[0], task)
+        frozen, killed, survivor = sorted(mesh.nodes, key=lambda node: node.id not in executors)
+        if destination.freezes:
+            frozen.send_signal(signal.SIGSTOP, workers=True)
+        killed.send_signal(signal.SIGKILL, workers=True)
+
+        async def has_taken_over() -> bool:
+            dead = {node.id for node in (await fetch_cluster(survivor)).nodes if node.state == "dead"}
+            return frozen.id in dead and await list_executors(survivor, task) in ([survivor.id], [])
+
+        if destination.freezes:
+            await wait_until(has_taken_over, "the survivor takes over the shards of the frozen node", 120)
+            await asyncio.sleep(15)  # it commits some of them
+            frozen.send_signal(signal.SIGCONT, workers=True)
+        for node in (survivor, frozen):
+            assert (await wait_for_end(node, task, 300)).state == "succeeded"
+        flights.check_rows(destination.read(mesh.root), flights.read_table())

@@ -1,0 +1,292 @@
+"""What every table format must do as a sink and as a source."""
+
+import datetime as dt
+import random
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Field,
+    Permanent,
+    PositionMoved,
+    Record,
+    RecordsRefused,
+    Schema,
+    SinkContext,
+    build_schema,
+    types,
+)
+from collect_node.plugin.arrow import from_arrow_type, list_json_values
+from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from collect_node.plugin.testing import TASK_ID, FolderRoots, SinkTarget, check_sink, check_source, make_records
+from collect_node.plugin.values import convert_value, to_json_value
+from plugins.lakes import merging
+from plugins.lakes.sink import LakeSink
+from tests.plugins.generated_types import TYPES, generate_values
+from tests.plugins.lakes.formats import FORMATS, Lake
+
+UPSERT: dict[str, Any] = {"mode": "upsert", "key": ["id"]}
+
+
+@pytest.fixture(params=FORMATS)
+def lake(request: pytest.FixtureRequest, tmp_path: Path) -> Lake:
+    return Lake(FORMATS[request.param], tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["append", "replace", "upsert"])
+async def test_the_sink_keeps_the_contract(lake: Lake, mode: str) -> None:
+    def build_target(check: str) -> SinkTarget:
+        name, key = check.replace("-", "_"), ["id"] if mode == "upsert" else []
+        options, roots = lake.build_options(name), FolderRoots(lake.root)
+        return SinkTarget(options=options, stored=lambda: lake.read_rows(name), roots=roots, key=key, mode=mode)
+
+    await check_sink(lake.kind.sink, build_target, seeds=2)
+
+
+async def test_the_source_keeps_the_contract(lake: Lake) -> None:
+    records = make_records(9)
+    await lake.load(records[:5], records[5:], options={"partition": ["text"]})
+    options = msgspec.convert(lake.kind.locate("t"), lake.kind.source.Options)
+    await check_source(lake.kind.source, options, roots=FolderRoots(lake.root), expected=records, sizes=(1, 100))
+
+
+@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@given(data=st.data())
+async def test_values_of_any_type_are_stored_exactly_or_refused(lake: Lake, data: st.DataObject) -> None:
+    kind, name = data.draw(TYPES), f"t{random.SystemRandom().getrandbits(60)}"
+    values = data.draw(st.lists(generate_values(kind), min_size=1, max_size=4))
+    records = [{"id": number, "v": value} for number, value in enumerate(values)]
+    try:
+        await lake.load(records, schema=Schema((Field("id", types.INT64), Field("v", kind))), options={"name": name})
+    except RecordsRefused:
+        assert "(ns)" in str(kind)
+        return
+    except Permanent as error:
+        assert "different case" in str(error)  # noqa: PT017 -- one of three outcomes
+        return
+    column = lake.kind.read(lake.root, name)["v"]
+    stored = lake.kind.sink.table_class.choose_type(kind)
+    assert from_arrow_type(column.type).kind == stored.kind
+    wanted = [None if value is None else convert_value(value, stored) for value in values]
+    actual = [None if value is None else convert_value(value, stored) for value in list_json_values(column)]
+    assert to_json_value(actual) == to_json_value(wanted)
+
+
+async def test_columns_are_added_and_widened(lake: Lake) -> None:
+    await lake.load([{"id": 1, "n": 5}], schema=build_schema(id="int32", n="int32"))
+    await lake.load([{"id": 2, "n": 6, "at": "2024-01-31T10:00:00"}], schema=build_schema(id="int32", at="datetime"))
+    await lake.load([{"id": 2**40, "n": 7}], [{"id": 2**41, "n": 1.5}], schema=build_schema(id="int64"))
+    assert [[*row.values()] for row in lake.read_rows("t", "id", "n", "at")] == [
+        [1, 5, None],
+        [2, 6, dt.datetime.fromisoformat("2024-01-31T10:00:00")],
+        [2**40, 7, None],
+        [2**41, 1.5, None],
+    ]
+    with pytest.raises(Permanent, match="is now text in the source"):
+        await lake.load([{"id": "x"}], schema=build_schema(id="text"))
+    await lake.load([{"id": "x"}], schema=build_schema(id="text"), generation=1, replaces=True)
+    assert lake.read_rows() == [{"id": "x"}]
+
+
+@pytest.mark.parametrize("partition", [[], ["group", "at:month"]])
+async def test_the_last_row_of_a_key_wins(lake: Lake, monkeypatch: pytest.MonkeyPatch, partition: list[str]) -> None:
+    monkeypatch.setattr(merging, "MAX_KEYS", 25)
+    chance, wanted = random.Random(1), dict[Any, Record]()
+
+    def draw_record() -> Record:
+        at = dt.datetime(2024, chance.randint(1, 2), 28, 23, tzinfo=dt.UTC)
+        record = {"id": chance.randrange(30), "sub": chance.choice("a:"), "group": chance.choice(["x/%20 é", None])}
+        wanted[record["id"], record["sub"]] = record = {**record, "at": at, "n": chance.random()}
+        return record
+
+    schema = build_schema(id="int32", sub="text", group="text", at="timestamp", n="float64")
+    for _ in range(3):
+        commits = [[draw_record() for _ in range(15)] for _ in range(3)]
+        options = {"partition": partition, "compact_files": 3}
+        await lake.load(*commits, mode="upsert", key=["id", "sub"], schema=schema, options=options)
+        assert lake.read_rows("t", *schema.index_fields()) == sorted(
+            wanted.values(), key=lambda at: (at["id"], repr(at))
+        )
+
+
+@pytest.mark.parametrize(("on_delete", "ids"), [("keep", [1, 2, 3]), ("delete", [2, 3]), ("soft_delete", [1, 2, 3])])
+async def test_a_full_run_finds_deleted_rows(lake: Lake, on_delete: str, ids: list[int]) -> None:
+    for run in ([1, 2], [2, 3]):
+        await lake.load([{"id": at} for at in run], replaces=True, options={"on_delete": on_delete}, **UPSERT)
+    assert [row["id"] for row in lake.read_rows()] == ids
+    assert [row["id"] for row in lake.read_rows() if row.get("_deleted_at")] == [1] * (on_delete == "soft_delete")
+
+
+async def test_a_frozen_publisher_cannot_commit_again(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    await lake.load([{"id": 1}])
+    table_class, calls = lake.kind.sink.table_class, []
+    commit = table_class.commit
+
+    def freeze(*arguments: Any) -> bool:
+        calls.append(arguments)
+        raise Permanent("frozen")
+
+    run = await lake.stage_run([{"id": 2}])
+    with monkeypatch.context() as patch:
+        patch.setattr(table_class, "commit", freeze)
+        with pytest.raises(Permanent, match="frozen"):
+            await (await lake.create_sink()).publish(run)
+    assert lake.read_rows() == [{"id": 1}]
+    await lake.load([{"id": 3}])
+    assert not commit(*calls[0])
+    await (await lake.create_sink()).publish(run)
+    assert lake.read_rows() == [{"id": 1}, {"id": 2}, {"id": 3}]
+
+
+async def test_small_files_are_merged_and_old_ones_deleted(lake: Lake) -> None:
+    options = {"compact_files": 3, "retention_days": 0}
+    for number in range(7):
+        await lake.load([{"id": number}], options=options)
+    assert lake.read_rows() == [{"id": number} for number in range(7)]
+    assert len([*lake.root.rglob("part-*.parquet")]) <= 4  # the last compaction may be too young to expire
+    assert await (await lake.create_sink()).verify_published(TASK_ID, accept=False) == ""
+
+
+async def test_rows_of_another_task_are_replaced_only_on_request(lake: Lake) -> None:
+    await lake.load([{"id": 1}], task="other")
+    await lake.load([{"id": 2}])
+    sink = await lake.create_sink()
+    assert (await sink.read_content(TASK_ID)).is_foreign
+    for task in (TASK_ID, "other"):
+        with pytest.raises(Permanent, match="rows that this task has not written"):
+            await lake.load([{"id": 3}], replaces=True, task=task)
+    await sink.take_over(TASK_ID)
+    await lake.load([{"id": 3}], replaces=True)
+    assert lake.read_rows() == [{"id": 3}]
+    assert len([*lake.root.rglob("shards")]) == 1
+
+
+async def test_a_shard_that_has_lost_a_file_starts_again(lake: Lake) -> None:
+    run = await lake.stage_run([{"id": 1}])
+    sink, context = await lake.create_sink(), SinkContext(task=TASK_ID, run=run.run, shard="0")
+    assert await sink.verify_shards(context, ["0"], discard=False) == {"0": 1}
+    next(lake.root.rglob("part-*.parquet")).unlink()
+    assert await sink.verify_shards(context, ["0"], discard=True) == {}
+    assert (await sink.open(context)).position is None
+
+
+async def test_a_replayed_record_does_not_overwrite_a_newer_row(lake: Lake) -> None:
+    await lake.load([{"id": 1, "v": 5}], **UPSERT)
+    with pytest.raises(RecordsRefused, match="newer version"):
+        await lake.load([{"id": 1, "v": 4}], version_field="v", **UPSERT)
+
+
+async def test_a_repair_rewrites_rows_unless_they_have_changed(lake: Lake) -> None:
+    await lake.load([{"id": 1, "v": 1}, {"id": 2, "v": 2}, {"id": 3, "v": 3}], **UPSERT)
+    sink, copy = await lake.create_sink(), CopyContext(task=TASK_ID, key=["id"], mode="upsert")
+    selection = RowSelection(keys=[[1], [2]])
+    digest = digest_rows([batch async for batch in sink.read_copy(copy, selection)])
+    repair = Repair(rows=Batch("", [{"id": 1, "v": 9}], None, None), deleted=[[2]], selection=selection, digest=digest)
+    assert [await sink.repair_copy(copy, repair) for _ in range(2)] == [True, False]
+    assert lake.read_rows() == [{"id": 1, "v": 9}, {"id": 3, "v": 3}]
+    assert await sink.verify_published(TASK_ID, accept=False) == ""
+
+
+class Mirror:
+    """Sends changes to the tables `keyed` and `plain`, of which only the first has a key."""
+
+    def __init__(self, lake: Lake, on_delete: str) -> None:
+        self._lake, self._on_delete = lake, on_delete
+        self.position: int | None = None
+
+    async def open(self) -> LakeSink[Any]:
+        async def create_sink(name: str) -> LakeSink[Any]:
+            return await self._lake.create_sink(name, on_delete=self._on_delete, compact_files=4)
+
+        sink = await self._lake.kind.sink.create_change_sink(create_sink, is_shared=False)
+        assert sink is not None
+        context = SinkContext(task=TASK_ID, run="run", shard="0", mode="upsert", changes=True)
+        self.sink, self.position = sink, (await sink.open(context)).position
+        return sink
+
+    async def write(self, table: str, *records: Record, **step: Any) -> None:
+        key = ("id",) if table == "keyed" else ()
+        schema = build_schema(key, id="int64", v="text", _change="text", _changed_at="timestamp")
+        await self.sink.write(Batch(table, [*records], None, None, schema=schema, change=ChangeStep(**step)))
+
+    async def commit(self) -> None:
+        await self.sink.commit(self.position, Checkpoint(to := (self.position or 0) + 1))
+        self.position = to
+
+    def read_live(self, table: str) -> list[tuple[int, str]]:
+        return sorted((at["id"], at["v"]) for at in self._lake.read_rows(table) if at.get("_change") != "delete")
+
+
+@pytest.mark.parametrize("on_delete", ["delete", "keep", "soft_delete"])
+async def test_a_mirror_follows_random_changes(lake: Lake, on_delete: str) -> None:
+    chance, mirror, rows, load = random.Random(on_delete), Mirror(lake, on_delete), dict[int, str](), ""
+    await mirror.open()
+    for step in range(24):
+        if step % 10 == 0:
+            visible, load = sorted(rows.items()), f"load{step}"
+            rows = {at: "loaded" for at in range(12) if chance.random() < 0.5}
+            await mirror.write("keyed", action="begin", load=load)
+            await mirror.write("keyed", *({"id": at, "v": v, "_change": "read"} for at, v in rows.items()), load=load)
+        if step % 10 == 3:
+            await mirror.write("keyed", action="swap", load=load)
+            load = ""
+        for _ in range(0 if step % 10 == 3 else 8):
+            if (number := chance.randrange(12)) in rows and chance.random() < 0.5:
+                del rows[number]
+                await mirror.write("keyed", {"id": number, "_change": "delete"}, load=load)
+            elif chance.random() < 0.03:
+                rows = {}
+                await mirror.write("keyed", action="truncate", load=load)
+            else:
+                rows[number] = str(chance.random())
+                await mirror.write("keyed", {"id": number, "v": rows[number], "_change": "update"}, load=load)
+        await mirror.commit()
+        assert mirror.read_live("keyed") == (visible if load else sorted(rows.items()))
+        if chance.random() < 0.3:
+            await mirror.open()
+    kept = lake.read_rows("keyed")
+    assert len({row["id"] for row in kept}) == len(kept) >= len(rows) + (on_delete != "delete")
+    assert all(row["v"] for row in kept)
+    assert sum(bool(row.get("_deleted_at")) for row in kept) == (len(kept) - len(rows)) * (on_delete == "soft_delete")
+
+
+async def test_a_mirror_without_a_key_deletes_one_equal_row(lake: Lake) -> None:
+    await (mirror := Mirror(lake, "delete")).open()
+    await mirror.write("plain", *[{"id": 1, "v": "a", "_change": "insert"}] * 3, {"id": 2, "v": "b"})
+    await mirror.commit()
+    await mirror.write("plain", {"id": 1, "v": "a", "_change": "delete"})
+    await mirror.commit()
+    assert mirror.read_live("plain") == [(1, "a"), (1, "a"), (2, "b")]
+
+
+async def test_a_frozen_follower_cannot_commit(lake: Lake) -> None:
+    await (frozen := Mirror(lake, "delete")).open()
+    await frozen.write("keyed", {"id": 1, "v": "old"})
+    await (mirror := Mirror(lake, "delete")).open()
+    for _ in range(4):
+        await mirror.write("keyed", {"id": 1, "v": "new"})
+        await mirror.commit()
+    with pytest.raises(PositionMoved):
+        await frozen.commit()
+    assert mirror.read_live("keyed") == [(1, "new")]
+
+
+async def test_a_removed_table_stops_a_mirror(tmp_path: Path) -> None:
+    await (mirror := Mirror(Lake(FORMATS["delta"], tmp_path), "delete")).open()
+    await mirror.write("keyed", {"id": 1, "v": "a"})
+    await mirror.commit()
+    shutil.rmtree(tmp_path / "keyed")
+    await mirror.open()
+    assert await mirror.sink.verify_published(TASK_ID, accept=False) == "keyed: the table does not exist"
+    await mirror.write("keyed", {"id": 2, "v": "b"})
+    with pytest.raises(Permanent, match="does not exist; to load it again"):
+        await mirror.commit()
