@@ -20,7 +20,7 @@ from collect_node.plugin.exact_json import to_text
 from plugins.files.stores.address import is_url
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit
+from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, read_parquet
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -146,7 +146,6 @@ class DeltaLakeTable(LakeTable[Any]):
 
     def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
         from collect_node.plugin.arrow import list_json_values
-        from plugins.lakes.staging import read_parquet
 
         flat = actions.flatten()
         names = {*flat.column_names}

@@ -73,8 +73,8 @@ def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, ke
     schema, outdated = rows.select(names).schema, set[int]()
     keys = encode_keys(rows, key)
     for stored in (part for file in snapshot.files for part in table.read_file(snapshot, file, names)):
-        found = conform_table(stored, schema)
-        versions = found[field].take(pc.index_in(keys, encode_keys(found, key).combine_chunks()))
+        known_rows = conform_table(stored, schema)
+        versions = known_rows[field].take(pc.index_in(keys, encode_keys(known_rows, key).combine_chunks()))
         outdated.update(pc.indices_nonzero(pc.greater(versions, rows[field]).combine_chunks()).to_pylist())
     if outdated:
         reason = f"the table has a newer version of this record, by {field}"

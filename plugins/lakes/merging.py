@@ -17,9 +17,9 @@ from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.staging import build_case_error, describe_file, encode_keys, read_parquet, write_parquet
+from plugins.lakes.staging import build_case_error, describe_file, encode_keys, write_parquet
 from plugins.lakes.state import PendingCommit, StagedFile
-from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit
+from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit, read_parquet
 
 MAX_KEYS = 1_000_000
 SMALL_FILE_BYTES, TARGET_FILE_BYTES = 4 << 20, 32 << 20
@@ -82,8 +82,8 @@ class _LastChanges:
 
     def find_later(self, keys: pa.ChunkedArray, numbers: pa.Array) -> tuple[pa.ChunkedArray, pa.ChunkedArray]:
         """Return for each key whether a file after its own has it, and the time of that change."""
-        found = pc.index_in(keys, self._keys)
-        return pc.greater(self._numbers.take(found), numbers).fill_null(False), self._times.take(found)
+        later = pc.index_in(keys, self._keys)
+        return pc.greater(self._numbers.take(later), numbers).fill_null(False), self._times.take(later)
 
 
 class TableEdit:
@@ -168,9 +168,9 @@ class TableEdit:
             parts = [tables[at.name].select(key) if at.name in added else self._read_columns(at, key) for at in files]
             numbers = [pa.repeat(added.get(at.name, -1), len(part)) for at, part in zip(files, parts, strict=True)]
             keys, start = encode_keys(pa.concat_tables(parts), key), 0
-            found = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
+            later = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
             nothing = pa.repeat(False, len(keys)), pa.nulls(len(keys))
-            fates = pa.table([found.get("rows", nothing)[0], *found.get("deletes", nothing)], ["old", "gone", "at"])
+            fates = pa.table([later.get("rows", nothing)[0], *later.get("deletes", nothing)], ["old", "gone", "at"])
             for file, part in zip(files, parts, strict=True):
                 self._change_rows(file, fates.slice(start, len(part)))
                 start += len(part)

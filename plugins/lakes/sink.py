@@ -157,11 +157,11 @@ class LakeSink(Sink[OptionsT]):
                 known = stored.index_fields()
                 fields = parse_columns(staged.columns).schema.fields
                 stored = Schema(tuple(replace(known.get(at.name, at), type=at.type) for at in fields))
-            key = (batch.schema.key if shard.changes else shard.key) if shard.mode == "upsert" else ()
+            key = batch.schema.key if self._is_mirror else shard.key
             partition = self.options.partition or (snapshot.partition if snapshot else ())
             if self._create_sink and not (snapshot and snapshot.partition):  # it applies to the tables with its fields
                 partition = [at for at in partition if at.partition(":")[0] in batch.schema.index_fields()]
-            stored = Schema(stored.fields, tuple(key))
+            stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
             self._buffers[name, load] = RowBuffer(table, stored, partition, is_mirror=self._is_mirror)
         return self._buffers[name, load]
 
@@ -324,8 +324,10 @@ class LakeSink(Sink[OptionsT]):
             if name in state.pending or not (loss := describe_loss(snapshot, record, min_rows=record.rows)):
                 continue
             if accept:
-                found = {name: replace(record, marker=snapshot.marker if snapshot else 0, rows=0)}
-                await self._update_state(task, lambda now, found=found: replace(now, tables=now.tables | found))  # type: ignore[misc]  # it binds the variable
+                accepted = {name: replace(record, marker=snapshot.marker if snapshot else 0, rows=0)}
+                await self._update_state(
+                    task, lambda now, accepted=accepted: replace(now, tables=now.tables | accepted)
+                )  # type: ignore[misc]  # it binds the variable
             elif await self._read_state(task) == state:  # otherwise another node is committing
                 return f"{name}: {loss}" if name else loss
         return ""

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
-from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.exact_json import to_json
 from plugins.files.formats import parquet_tables
@@ -25,20 +24,6 @@ from plugins.lakes.table import DataFile, LakeTable
 
 _PARTITION_KINDS = (*types.INTEGER_RANGES, "boolean", "text", "date", "null")
 _TIME_KINDS = ("datetime", "timestamp", "null")
-
-
-def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = None) -> Iterator[pa.Table]:
-    """Yield the rows of a file, with those of the columns that it has."""
-    try:
-        with store.open_file(name) as stream, open_part(stream) as file:
-            present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
-            for number in range(file.num_row_groups):
-                group = file.metadata.row_group(number)
-                rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-                for batch in file.iter_batches(rows, [number], present, use_threads=False):
-                    yield pa.Table.from_batches([batch])
-    except pa.ArrowException as error:
-        raise Permanent(f"the data file {name} is damaged ({error}); restore it", code="damaged") from None
 
 
 def write_parquet(store: FileStore, partition: Mapping[str, Any], schema: pa.Schema, tables: Iterable[pa.Table]) -> str:
