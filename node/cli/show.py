@@ -354,7 +354,10 @@ def format_task(task: Task, names: NodeNames) -> str:
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
     if (changes := task.changes) and (changes.tables or changes.dead_letters):
         lines = [f"table {at.name} is {at.state}" + (f": {at.reason}" if at.reason else "") for at in changes.tables]
-        lines += [f"table {name} has {format_count(n, 'dead letter')}" for name, n in changes.dead_letters.items()]
+        for name, count in changes.dead_letters.items():
+            lines.append(
+                f"table {name} has {format_count(count, 'dead letter')}, so rows may be missing or out of date"
+            )
         return "\n".join([pairs, "", *map(sanitize_text, lines)])
     return f"{pairs}\n\n{format_streams(task.streams)}" if task.streams else pairs
 

@@ -73,7 +73,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         mirrors=mirrors,
         whole_transactions=flushes,
         exact_resume=all(sink.effect is Effect.EXACTLY_ONCE for sink in sinks),
-        starts_over=job.generation > 0 and (job.legacy or not keeps_files),
+        starts_over=job.generation > 0,
         named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
         get_rules=get_rules,
         commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,

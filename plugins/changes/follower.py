@@ -46,6 +46,7 @@ IDLE_COMMIT_SECONDS = 10.0
 POLL_SECONDS, POLL_SHARE = 2.0, 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
+_DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
 _HISTORY_FIELDS = (Field(TABLE, TEXT), Field(SEQUENCE, INT64))
 
@@ -243,7 +244,7 @@ class LogFollower:
                 for load in () if self._was_delivered(event.table) else self._list_targets(state):
                     self._add_action(event.table, "truncate", load)
             elif event.table in self._dropped:
-                await self._stop_table(event.table, "dropped", _DROPPED)
+                await self._stop_table(event.table, "dropped", _DROPPED_EARLY)
             elif state.load and state.ranges is None:
                 state.live = state.live and event.compatible
             elif not state.status:
@@ -279,7 +280,7 @@ class LogFollower:
         except Permanent as error:
             if error.code != "source-missing":
                 raise
-        await self._stop_table(table, "dropped", _DROPPED)
+        await self._stop_table(table, "dropped", _DROPPED_EARLY)
         return [None] * len(keys)
 
     def _track_lag(self) -> None:
@@ -317,8 +318,8 @@ class LogFollower:
                 del tables[name]
             elif tables[name].live and not tables[name].load:
                 self._dropped.setdefault(name, self._latest_end)
-            else:
-                await self._stop_table(name, "dropped", _DROPPED)
+            elif tables[name].status != "dropped":
+                await self._stop_table(name, "dropped", _DROPPED_EARLY)
         for name in self._dropped.keys() & self._catalog.keys():  # it is back, and will be loaded
             await self._stop_table(name, "dropped", _DROPPED)
         load = _create_load_id()
@@ -395,6 +396,7 @@ class LogFollower:
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
         state.live = state.live and reload.compatible and not info.keyless
         state.load, state.ranges, state.status, state.reason = load, None, "", reload.reason
+        state.refreshes = state.refreshes or reload.refreshes
         self._loads.add_load(name, state, keyless=info.keyless)
         self._unreadable.pop(name, None)
         if self._task.mirrors or has_rows:

@@ -42,12 +42,14 @@ class Truncate(NamedTuple):
 class Reload(NamedTuple):
     """The table has changed in a way that the log does not describe row by row. `reason` is shown to the user.
 
-    `compatible`: later changes still fit the visible copy, so it keeps getting them during the load.
+    `compatible`: later changes still fit the visible copy, so it keeps getting them during the load. `refreshes`: the
+    copy has no rows to keep, so it may get new types; see `ChangeStep`.
     """
 
     table: str
     reason: str
     compatible: bool = False
+    refreshes: bool = False
 
 
 class CatalogChange(NamedTuple):

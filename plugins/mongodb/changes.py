@@ -16,9 +16,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
-from collect_node.plugin import CollectContext, Permanent, PluginContext, Schema, Stream
+from collect_node.plugin import CollectContext, Field, Permanent, PluginContext, Schema, Stream
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from collect_node.plugin.types import TEXT
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage
 from plugins.changes.source import ChangeSource
@@ -34,6 +35,7 @@ from plugins.mongodb.events import (
     parse_event,
     to_timestamp,
 )
+from plugins.mongodb.queries import get_comparison_type
 from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points, split_page
 from plugins.mongodb.values import RAW_OPTIONS, decode_native_document, find_non_json_fields, from_position, to_position
 
@@ -84,6 +86,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """Whether events were returned after the last `Commit`."""
         self._followed: set[str] = set()
         self._page_sizes: dict[str, int] = {}
+        self._id_types: dict[str, list[str]] = {}
+        """A loaded collection -> up to two types that its `_id` has had. It is part of `ChangePosition.origin`."""
 
     async def shutdown(self) -> None:
         if self._stream is not None:
@@ -154,6 +158,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 position.warnings = await server.list_warnings(database, entries, context.changes)
             await server.require_same_history(database, self._server, position, self.context.refresh_command)
             position.origin, self._log = position.origin | self._server.identity, position.log
+            self._id_types = position.origin.setdefault("id_types", {})
             self._decoder, self._changes = EventDecoder(database, context, self.context), context.changes
             await self._open_stream(self._log["token"])
         return position
@@ -215,7 +220,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         events = list[Event]()
         for event, change in zip(taken, changes, strict=True):
             if change is not None:
-                events.append(change)
+                events += [*self._check_new_id(event), change]
             elif event.operation not in CHANGE_KINDS:
                 events += await self._convert_ddl(event)
         log = self._log
@@ -231,6 +236,18 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         if is_new and not self._is_open:
             events.append(Commit(log, taken[-1].seconds if taken else None))
         return events, sum(event.size for event in taken) + self._decoder.read_bytes
+
+    def _check_new_id(self, event: LogEvent) -> list[Event]:
+        """An SQL mirror is loaded again if its key needs another type. It would take `"1"` for `1`, or refuse it."""
+        known = self._id_types.get(event.collection)
+        if event.operation != "insert" or known is None or len(known) > 1 or not self._changes.whole_transactions:
+            return []
+        if (name := _name_id_type(event.raw["documentKey"])) in known:
+            return []
+        known.append(name)
+        if known in (["ObjectId"], ["str"]):  # the table of an empty collection has a key of the type text
+            return []
+        return [Reload(event.collection, "its _id needs another type", refreshes=len(known) == 1)]
 
     async def _convert_ddl(self, event: LogEvent) -> list[Event]:
         """A collection that has gone and is back is loaded again. The catalogue shows all other effects."""
@@ -281,6 +298,15 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             collection = await self._mongo.get_collection(table)
             parts = min(MAX_READERS, await collection.estimated_document_count() // FIRST_BATCH_SIZE)
             cuts = await find_split_points(collection, parts, await find_max_id(collection))
+            raw = collection.with_options(RAW_OPTIONS)  # the index sorts by type first, so its ends show a mixture
+            ends = [await raw.find_one({}, {"_id": 1}, sort=[("_id", order)]) for order in (1, -1)]
+        known = self._id_types.setdefault(table, [])
+        known[:] = [*dict.fromkeys([*known, *(_name_id_type(end) for end in ends if end)])][:2]
+        if len(known) > 1 and self._changes.whole_transactions:
+            await self.context.alert(
+                f"collection {table} has _id values of several types, so its key is stored as text. Two documents "
+                'whose _id has the same text, such as 1 and "1", share one row'
+            )
         return [[low, high, False] for low, high in itertools.pairwise([None, *cuts, None])]
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
@@ -300,13 +326,21 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 )
                 async with cursor:
                     data, has_more = await anext(cursor, b""), cursor.alive
+        id_types = self._id_types.get(table, ())
         if not (documents := split_page(data)):
-            return TablePage([], Schema(key=KEY))
+            is_unused = context.changes.whole_transactions and not id_types
+            return TablePage([], Schema((Field("_id", TEXT, inferred=True),) * is_unused, KEY))
         self._page_sizes[table] = max(1, context.batch_bytes * len(documents) // len(data))
-        last, (records, rejected) = decode_native_document(documents[-1]), decode_records(data, context)
+        last, (records, rejected) = decode_native_document(documents[-1]), decode_records(data, context, self.context)
         rest = [to_position(last["_id"]), high, True] if has_more or len(documents) == count else None
         fields = () if context.accepts_columns else find_non_json_fields(last).fields
+        if len(id_types) > 1 and context.accepts_columns:  # only a text column can hold them all
+            fields = (Field("_id", TEXT),)
         return TablePage(records, Schema(fields, KEY), rest, len(data), rejected)
+
+
+def _name_id_type(document: Any) -> str:
+    return get_comparison_type(document["_id"]).__name__
 
 
 def _read_token_time(token: str) -> int:

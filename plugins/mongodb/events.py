@@ -18,7 +18,7 @@ import bson
 from bson.timestamp import Timestamp
 
 from collect_node.plugin import CollectContext, PluginContext, Record, Rejected, Schema
-from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, SEQUENCE, TABLE
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import to_json_value
 from plugins.changes.log import Change
@@ -62,9 +62,18 @@ def to_timestamp(cluster_time: int) -> Timestamp:
     return Timestamp(*divmod(cluster_time, 1 << 32))
 
 
-def decode_records(data: bytes, context: CollectContext) -> tuple[list[Record], list[Rejected]]:
-    """Decode documents. In a mirror an `_id` that is an object becomes JSON text, which can be a primary key."""
+def decode_records(data: bytes, context: CollectContext, plugin: PluginContext) -> tuple[list[Record], list[Rejected]]:
+    """Decode documents. In a mirror an `_id` that is an object becomes JSON text, which can be a primary key.
+
+    A field that is named like one of a change gets the prefix `_source`.
+    """
     records, rejected = decode_documents(data, TYPED_OPTIONS if context.accepts_columns else JSON_OPTIONS)
+    reserved = CHANGE_FIELDS if context.changes.mirrors or plugin.legacy else (*CHANGE_FIELDS, TABLE, SEQUENCE)
+    for record in records:
+        for name in reserved:
+            if name in record:
+                record[f"_source{name}"] = record.pop(name)
+                plugin.count_changed_values(name, f"the name is reserved, so it was stored as _source{name}", 1)
     for record in records if context.changes.mirrors else ():
         if isinstance(key := record.get("_id"), dict):
             record["_id"] = remember_original(to_text(to_json_value(key)), key)
@@ -133,7 +142,7 @@ class EventDecoder:
         if document is None:
             return None
         data = bson.encode(document, codec_options=RAW_OPTIONS) if isinstance(document, dict) else bytes(document.raw)
-        records, rejected = decode_records(data, self._context)
+        records, rejected = decode_records(data, self._context, self._plugin)
         for record in records:
             at = _EPOCH + dt.timedelta(seconds=event.seconds)
             record[CHANGE], record[CHANGED_AT] = CHANGE_KINDS[event.operation], f"{at.isoformat('T', 'milliseconds')}Z"

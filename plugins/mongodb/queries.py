@@ -19,13 +19,13 @@ MongoFilter = dict[str, Any]
 def match_id_range(low: Any, end: Any) -> MongoFilter:
     """Match the documents with `low < _id <= end`. None: no such limit."""
     used = {operator: value for operator, value in (("$gt", low), ("$lte", end)) if value is not None}
-    if len(used) == 2 and _get_comparison_type(low) == _get_comparison_type(end):  # then so are all between them
+    if len(used) == 2 and get_comparison_type(low) == get_comparison_type(end):  # then so are all between them
         return {"_id": used}
     tests = [{operator: ["$_id", {"$literal": value}]} for operator, value in used.items()]
     return {"$expr": {"$and": tests}} if tests else {}
 
 
-def _get_comparison_type(value: Any) -> type[Any]:
+def get_comparison_type(value: Any) -> type[Any]:
     return float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
 
 

@@ -21,6 +21,7 @@ from plugins.sql.binlog_values import LogType, decompress_bytes, read_packed, sp
 
 HEADER = struct.Struct("<IBIIIH")
 """Time, type, id of the server, size, end, and flags."""
+_THREAD_SPECIFIC = 0x4
 _START = HEADER.size
 _IGNORABLE = 0x80
 _ROTATE, _FORMAT_DESCRIPTION, _TABLE_MAP, _HEARTBEAT, _PARTIAL_UPDATE, _PAYLOAD = 4, 15, 19, 27, 39, 40
@@ -70,7 +71,10 @@ class Xid(NamedTuple):
 
 
 class Query(NamedTuple):
-    """A statement. `database`: the default one. `error_code`: not 0 if it has failed, and may be partly done."""
+    """A statement. `database`: the default one. `error_code`: not 0 if it has failed, and may be partly done.
+
+    `is_temporary`: its tables may be temporary ones, which hide those with the same names.
+    """
 
     end: int
     time: float
@@ -78,6 +82,7 @@ class Query(NamedTuple):
     text: str
     error_code: int = 0
     sql_mode: int = 0
+    is_temporary: bool = False
 
 
 class XaPrepare(NamedTuple):
@@ -252,7 +257,8 @@ class EventParser:
         text = data[at + name_size + 1 :]
         text = decompress_bytes(text) if kind == _COMPRESSED_QUERY else text
         decoded = _decode_statement(text, self._charsets.get(collation, "utf8"))
-        return Query(self.offset, time, data[at : at + name_size].decode(), decoded, error_code, sql_mode)
+        database, is_temporary = data[at : at + name_size].decode(), HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC
+        return Query(self.offset, time, database, decoded, error_code, sql_mode, bool(is_temporary))
 
     def _parse_mysql_gtid(self, _kind: int, time: int, data: bytes) -> Gtid:
         number = int.from_bytes(data[_START + 17 : _START + 25], "little")

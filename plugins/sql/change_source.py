@@ -18,7 +18,7 @@ from collect_node.plugin import (
     Schema,
     Stream,
 )
-from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from collect_node.plugin.values import to_json_value
@@ -161,7 +161,10 @@ class SqlChangeSource(ChangeSource[OptionsT]):
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
         if table not in self._snapshots:
             async with self.borrow_connection() as db:
-                if not (described := await self._get_relation(db, table)).keyless:
+                described = await self._get_relation(db, table)
+                if not (context.changes.mirrors or self.context.legacy):
+                    _require_free_names(described, (TABLE, SEQUENCE))
+                if not described.keyless:
                     rows, size = (
                         KeysetScan(db, described, described.order),
                         context.batch_bytes * context.accepts_columns,
@@ -238,9 +241,9 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         return [rows.get(_format_key(key)) for key in wanted]
 
 
-def _require_free_names(described: Relation) -> Relation:
+def _require_free_names(described: Relation, names: Sequence[str] = CHANGE_FIELDS) -> Relation:
     """Raise Permanent if a column has the name of a field that describes a change."""
-    if taken := [name for name in CHANGE_FIELDS if name in described.columns]:
+    if taken := [name for name in names if name in described.columns]:
         problem = f"its column {taken[0]} has the name of a field that the task adds to each change"
         raise Permanent(f"{problem}; rename the column, or exclude the table", code="column")
     return described

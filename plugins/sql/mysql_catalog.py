@@ -170,11 +170,11 @@ class LogCatalog:
         self, db: Mysql, names: Collection[str], known: Mapping[str, Any], reached: LogOffset
     ) -> dict[str, TableInfo]:
         """Follow these tables from now on, and return the loads that are due. See `LogSource.list_tables`."""
-        before, is_first = self.followed, self._refreshed_at is None
+        before, is_first = self.followed.keys() & self.definitions.keys(), self._refreshed_at is None
         self.followed = {self.fold_name((self._database, name)): name for name in names}
-        for key, name in before.items():  # the log may still have changes of a table that is gone
-            if key in self.definitions and name in self._states and self._states[name].live:
-                self.followed.setdefault(key, name)
+        for name, state in self._states.items():  # the log may still have changes of a table that is gone
+            if state.live:
+                self.followed.setdefault(self.fold_name((self._database, name)), name)
         if is_due := self._refreshed_at is None or time.monotonic() - self._refreshed_at >= REFRESH_SECONDS:
             self._refreshed_at = time.monotonic()
         for name in names:
@@ -230,6 +230,8 @@ class LogCatalog:
             else:
                 await self.discard_events(db, name, f"of the statement {statement.summary}")
         await self._find_parents(db, refresh=False)
+        for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
+            self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
 
     def skips_event(self, table: str, at: LogOffset) -> bool:
         """Check whether a load takes the place of a table's changes in the transaction that begins here."""

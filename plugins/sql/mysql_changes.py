@@ -26,7 +26,7 @@ from collect_node.plugin.changes import (
     TableState,
 )
 from collect_node.plugin.options import InvalidOption, about
-from plugins.changes.log import CatalogChange, Change, Commit, Event, TableInfo, TablePage, Truncate
+from plugins.changes.log import CatalogChange, Change, Commit, Event, Reload, TableInfo, TablePage, Truncate
 from plugins.sql import mysql_server
 from plugins.sql.binlog_events import Rows, TableMap
 from plugins.sql.binlog_rows import TableMismatch, read_layout
@@ -230,7 +230,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         catalog, events = self._catalog, list[Event]()
         key = catalog.fold_name((event.table.database, event.table.table))
         name, definition, rows = catalog.followed.get(key), catalog.definitions.get(key), None
-        if name is not None and catalog.skips_event(name, self._reader.position.offset):
+        if name is not None and definition is None:
+            events = [Reload(name, "it was dropped or renamed")]
+        elif name is not None and catalog.skips_event(name, self._reader.position.offset):
             definition, events = None, [CatalogChange()] * (name in catalog.notes.reloads)
         try:
             if definition is not None and definition.described is not None:
@@ -320,7 +322,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
         (statement, query), catalog, at = step, self._catalog, self._reader.position.offset
-        if statement.kind == "truncate" and not query.error_code:
+        if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
             key = catalog.fold_name(statement.tables[0])
             name = catalog.followed.get(key)
             return [CatalogChange()] if name is None or catalog.skips_event(name, at) else [Truncate(name)]
@@ -337,14 +339,16 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return ()
 
     def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:
-        catalog = self._catalog
+        catalog, events = self._catalog, list[Event]()
         for key in catalog.followed if tables is None else {*map(catalog.fold_name, tables)}:
             name = catalog.followed.get(key)
-            if name is not None and not catalog.skips_event(name, self._reader.position.offset):
+            if name is not None and key not in catalog.definitions:
+                events.append(Reload(name, reason))
+            elif name is not None and not catalog.skips_event(name, self._reader.position.offset):
                 catalog.request_load(name, reason)
             if key in catalog.children and tables is not None:
                 catalog.note_cascades(key, lambda _: True)
-        return [CatalogChange()]
+        return [*events, CatalogChange()]
 
     async def find_log_end(self) -> LogOffset:
         reached = self._reader.position.offset

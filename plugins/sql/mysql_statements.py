@@ -47,7 +47,10 @@ _KEEPS_ROWS = re.compile(
     r"|ALTER (COLUMN )?\S+ (SET|DROP) DEFAULT\b|(DEFAULT )?(CHARSET|CHARACTER SET|COLLATE)\b|$"
 )
 _FILLS_COLUMN = re.compile(r" (DEFAULT (?!NULL\b)|(NOT NULL|AS|AUTO_INCREMENT|SERIAL)\b)")
-_CHANGES_ROWS = re.compile(r"(DROP|TRUNCATE|EXCHANGE|DISCARD|IMPORT|REPAIR) (PARTITION|TABLESPACE)\b")
+_CHANGES_ROWS = re.compile(
+    r"(DROP|TRUNCATE|EXCHANGE|DISCARD|IMPORT|REPAIR) (PARTITION|TABLESPACE)\b|DROP (FOREIGN|CONSTRAINT)\b"
+)
+"""A foreign key may have cascaded before it was dropped, and the catalogue no longer shows it."""
 _MOVES_COLUMN = re.compile(r" (FIRST|AFTER|PRIMARY)\b")
 
 

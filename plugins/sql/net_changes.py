@@ -11,7 +11,7 @@ import operator
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from typing import Any
 
-from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
+from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.sql.constraints import delete_rows
@@ -109,6 +109,15 @@ class ChangeWriter(ShardWriter):
 
     def get_table(self, name: str) -> str:
         return self._destinations[name].table
+
+    def validate_records(self, records: Sequence[Record]) -> int:
+        """One document with a name that is too long must not stop the log of all tables."""
+        limit = self.db.max_name_bytes
+        for name in () if isinstance(records, Columns) else set[str]().union(*records):
+            if len(name.encode()) > limit:
+                reason = f"the name {name!r} is longer than {limit} bytes; rename it with the transform `fields`"
+                raise RecordError(next(record for record in records if name in record), reason, code="column")
+        return super().validate_records(records)
 
     async def prepare_page(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
         """Return the writes for rows that were read from the table. Call it outside of transactions."""

@@ -103,10 +103,35 @@ async def test_each_table_gets_a_folder(task: Replication, suffix: str) -> None:
         await task.run_task()
     await task.client.wait(await task.client.control_task("follow", "run", {"accept_sink": True}), timeout=120)
     await task.run_task("INSERT INTO visits VALUES (1, 1)")
+    before = {file: file.read_bytes() for file in folder.glob(f"*/*~start.{suffix}")}
     await task.client.run("follow", full_refresh=True, timeout=120)
-    records = read_files(folder, suffix)
-    assert list_differences(task, records) == []
-    assert {record["_change"] for record in records} == {"read"}
+    assert {file: file.read_bytes() for file in before} == before
+    assert list_differences(task, read_files(folder, suffix)) == []
+
+
+async def test_a_history_continues_with_new_types_and_is_only_discarded_by_hand(task: Replication) -> None:
+    folder, sink = task.mesh.root / "out", {"plugin": "parquet", "path": "out"}
+
+    def read_history() -> list[tuple[Any, ...]]:
+        files = f"read_parquet('{folder}/t/*.parquet', union_by_name = true)"
+        with duckdb.connect() as db:
+            return db.execute(f"SELECT _change, v FROM {files} ORDER BY _sequence").fetchall()
+
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)", sink=sink)
+    await task.run_task("UPDATE t SET v = 2; ALTER TABLE t ALTER v TYPE text; UPDATE t SET v = 'x'")
+    assert {("read", "1"), ("update", "2")} < {*read_history()}
+    assert read_history()[-1] == ("read", "x")
+    shutil.rmtree(folder / "_collect_changes")
+    with pytest.raises(RunFailed, match="move that folder away"):
+        await task.client.run("follow", full_refresh=True, timeout=120)
+    shutil.rmtree(folder)
+    await task.client.run("follow", full_refresh=True, timeout=120)
+    assert read_history() == [("reload", None), ("read", "x")]
+
+
+async def test_a_column_is_not_overwritten_by_a_field_of_the_history(task: Replication) -> None:
+    with pytest.raises(RunFailed, match="its column _sequence has the name of a field"):
+        await task.run_task("CREATE TABLE t (_sequence int PRIMARY KEY)", sink={"plugin": "jsonl", "path": "out"})
 
 
 async def test_a_history_is_replayed_erased_and_exported(task: Replication) -> None:

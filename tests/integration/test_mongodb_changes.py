@@ -10,7 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from bson import Decimal128, Int64, ObjectId
@@ -18,7 +18,7 @@ from pymongo import MongoClient
 from pymongo.database import Database
 
 from collect_node import AsyncClient, RunFailed
-from collect_node.plugin import Batch, Checkpoint, PositionMoved, Schema, SinkContext
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, Retryable, Schema, SinkContext
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import make_context
 from plugins.mongodb.mirror import TRANSACTION_WRITES
@@ -210,6 +210,40 @@ async def test_collections_come_change_and_go(task: Replication) -> None:
     assert task.has_equal_rows("a", "v")
 
 
+async def test_a_key_gets_the_type_that_its_values_need(task: Replication, postgresql: str) -> None:
+    source, copy = task.source, ScratchDatabase(postgresql)
+    source.create_collection("empty")
+    source.mixed.insert_many([{"_id": one} for one in (1, 2, "a")])
+    source.later.insert_one({"_id": 1})
+    await task.run_task({"plugin": "sql", "url": copy.url, "table": "{stream}", "on_delete": "delete"})
+    assert copy.fetch_rows("TABLE empty") == []
+    source.empty.insert_one({"_id": 1})
+    source.mixed.delete_one({"_id": 2})
+    source.later.insert_one({"_id": "01"})
+    await task.run_task()
+    ids = [{row["_id"] for row in copy.fetch_rows(f"TABLE {name}")} for name in ("empty", "mixed", "later")]
+    assert ids == [{1}, {"1", "a"}, {"01", "1"}]
+
+
+async def test_odd_names_do_not_stop_the_log(task: Replication, postgresql: str) -> None:
+    rows, copy = task.source.rows, ScratchDatabase(postgresql)
+    rows.insert_one({"_id": 0})
+    await task.run_task({"plugin": "sql", "url": copy.url, "table": "{stream}", "on_delete": "delete"})
+    rows.insert_many([{"_id": 1, "x" * 70: 1}, {"_id": 2, "_unchanged": "a", "_change": "b"}])
+    with pytest.raises(RunFailed, match="1 dead letter"):
+        await task.run_task()
+    assert copy.fetch_rows("SELECT _source_unchanged a, _source_change b FROM rows WHERE _id = 2") == [
+        {"a": "a", "b": "b"}
+    ]
+
+
+async def test_documents_of_several_shapes_fit_into_csv(task: Replication) -> None:
+    task.source.rows.insert_many([{"_id": number, name: 1} for number, name in enumerate("abab")])
+    spec = {**task.build_spec({"plugin": "csv", "path": "out"}), "limits": {"batch_records": 1}}
+    await task.client.wait(await task.client.submit(spec), timeout=60)
+    assert sum(len(file.read_text().splitlines()) - 1 for file in task.mesh.root.glob("out/rows/*.csv")) == 4
+
+
 async def test_a_history_has_the_values_of_each_update(task: Replication) -> None:
     rows = task.source.rows
     rows.insert_one({"_id": 1, "a": 0, "in": {"n": 0}})
@@ -289,6 +323,26 @@ async def test_a_history_in_mongodb(task: Replication) -> None:
     await task.run_task()
     history = [(one["_source_id"], one["_change"], one.get("a")) for one in task.copy.rows.find()]
     assert history == [(1, "read", 0), (1, "update", 1), (1, "delete", None)]
+
+
+async def test_the_next_writer_finishes_a_swap(mongodb: str) -> None:
+    options = MongoSink.Options(url=f"{mongodb}/swapped?appName=swapped", collection="{stream}", on_delete="delete")
+    context = SinkContext(task="t", run="1", shard="0", mode="upsert", changes=True)
+    old, new = MongoSink(), MongoSink()
+    await old.initialize(make_context(options))
+    await old.open(context)
+    for action, records in (("begin", []), ("", [{"_id": 1}]), ("swap", [])):
+        step = ChangeStep(action=cast("Any", action), load="load-1")
+        await old.write(Batch("rows", records, None, 1, schema=Schema(key=("_id",)), change=step))
+    with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
+        fault = {"failCommands": ["renameCollection"], "appName": "swapped", "closeConnection": True}
+        client.admin.command("configureFailPoint", "failCommand", mode={"times": 1}, data=fault)
+        with pytest.raises(Retryable):
+            await old.commit(None, Checkpoint(1))
+        await new.initialize(make_context(options))
+        assert (await new.open(context)).position == 1
+        assert find_all(client.swapped, "rows") == [{"_id": 1}]
+    await asyncio.gather(old.shutdown(), new.shutdown())
 
 
 async def test_a_writer_that_was_frozen_cannot_commit(mongodb: str) -> None:

@@ -191,6 +191,19 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
     await task.run_task("DELETE FROM p WHERE id = 1")
     await task.run_task("UPDATE p SET id = 7 WHERE id = 2")
     assert "binlog_format" in await task.run_task("SET binlog_format = STATEMENT; INSERT INTO p VALUES (9, 9)")
+    await task.run_task("SET binlog_format = MIXED; CREATE TEMPORARY TABLE audit (id int); TRUNCATE audit")
+    await task.run_task("INSERT INTO c VALUES (3), (9); INSERT INTO g VALUES (3, 3), (9, 9)")
+    await task.run_task("DELETE FROM p WHERE id = 3; RENAME TABLE p TO q")
+    await task.run_task("DELETE FROM q WHERE id = 9; ALTER TABLE c DROP FOREIGN KEY c_ibfk_1")
+
+
+async def test_a_dropped_table_says_whether_its_copy_lacks_changes(task: Replication) -> None:
+    await task.run_task("CREATE TABLE quiet (id int PRIMARY KEY); CREATE TABLE busy LIKE quiet")
+    await task.run_task("INSERT INTO busy VALUES (1); DROP TABLE quiet, busy")
+    await task.run_task()
+    changes = (await task.client.get_task("follow")).changes
+    assert changes is not None
+    assert {at.name: "last changes" in (at.reason or "") for at in changes.tables} == {"quiet": False, "busy": True}
 
 
 async def test_prepared_transactions_arrive_when_they_commit(task: Replication) -> None:
@@ -208,6 +221,10 @@ async def test_prepared_transactions_arrive_when_they_commit(task: Replication) 
         sessions[1].run("XA ROLLBACK '1'")
         sessions[2].run("XA COMMIT '2'")
         assert "loaded again" not in await task.run_task()
+    rows = ", ".join(f"({n}, repeat('x', 1000000))" for n in range(18))
+    await task.run_task("CREATE TABLE large (id int PRIMARY KEY, v mediumtext)")
+    xa = f"XA START 'x'; INSERT INTO large VALUES {rows}; XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'"
+    assert "too large to be held" in await task.run_task(xa)
 
 
 async def test_columns_get_a_wider_type_when_their_values_need_it(server: str, tmp_path: Path) -> None:

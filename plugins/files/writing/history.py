@@ -1,7 +1,7 @@
 """Writes the changes of a database into one folder for each table, and makes them visible at each commit.
 
-    <folder>/<table>/changes-<n>-<id>~0000~start.ext   the changes of one commit
-    <folder>/_collect_changes/_commits/@changes/<n>    the journal. With a single table, it is in that table's folder
+    <folder>/<table>/changes-<n>-<id>_<part>~0~start.ext the changes of one commit
+    <folder>/_collect_changes/_commits/@changes/<n>     the journal. With a single table, it is in that table's folder
 
 The records of one commit are a *segment*. To the sink of each table, a segment is a run of its own, with an id that is
 never used again. A commit has three steps:
@@ -10,6 +10,9 @@ never used again. A commit has three steps:
 2. The next version of the journal is created, with the position in the log and the id of the segment. That is the
    commit: of two writers only one can create it, and a segment that no version names is never published.
 3. The sinks of the tables publish the segment. If a crash prevents that, the next reader of the journal does it.
+
+A history is never replaced. When the task starts over, each folder keeps its generation, and gets a `reload` record.
+The files after such a record may have other types, so a segment can consist of several runs.
 """
 
 import asyncio
@@ -27,6 +30,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Columns,
     Erasure,
     Field,
     Permanent,
@@ -39,7 +43,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
+from collect_node.plugin.changes import CHANGE, PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.copies import CopyContext, StoredCopy
 from collect_node.plugin.data import SinkContent
 from plugins.files.stores.store import FileStore
@@ -53,6 +57,7 @@ MAX_BUSY_TABLES = 8
 """Tables that commit or publish at the same time."""
 _OPTIONAL_FIELDS = (Field(UNCHANGED, types.parse_type("list<text>")), Field(PREVIOUS_KEY, types.JSON))
 """Few records have them. They are declared anyway, so that all files of a table have the same columns."""
+_SEGMENT_PREFIX, _SHARD = "changes-", "0"
 _GONE = "its folder is gone"
 Result = TypeVar("Result")
 
@@ -63,6 +68,9 @@ class FolderSink(Sink[OptionsT]):
     @abstractmethod
     async def use_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
         """Call a function with the store of the folder as its first argument."""
+
+    keeps_columns = True
+    """Whether new files begin with the columns of the published ones. Set it before `open`."""
 
 
 class RunEnd(msgspec.Struct, frozen=True):
@@ -81,6 +89,7 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
         published: The generation and id of the last run of the task that has ended.
         tables: Table -> the last generation that has written to its folder. "" stands for a folder that all share.
         segment, pending: The id of the last segment, and table -> the records of each of its shards there.
+        folders: Table -> the generation in which the history in its folder has begun.
 
     """
 
@@ -93,11 +102,15 @@ class Journal(msgspec.Struct, frozen=True, kw_only=True):
     tables: dict[str, int] = {}
     segment: str = ""
     pending: dict[str, list[int]] = {}
+    folders: dict[str, int] = {}
 
 
 @dataclass
 class SegmentShard:
-    """The records of one table in the open segment. A new column starts another shard, as a CSV header requires."""
+    """Records of one table in the open segment. A new column starts another shard, as a CSV header requires.
+
+    So does a new type. Each shard is a run of its own, because the files of a run have the same columns.
+    """
 
     sink: FolderSink[Any]
     fields: set[str] = field(default_factory=set)
@@ -130,7 +143,7 @@ def discard_lost_segments(store: FileStore, *, published: str) -> None:
     """Remove the segments that were never committed. The next publish then removes their hidden files."""
     for folder in list_run_folders(store):
         name = folder.rpartition("/")[2]
-        if name.startswith("changes-") and name.rpartition("-")[0] <= published.rpartition("-")[0]:
+        if name.startswith(_SEGMENT_PREFIX) and name.rpartition("-")[0] <= published.rpartition("-")[0]:
             remove_stray_folder(store, name)
 
 
@@ -157,6 +170,9 @@ class FileHistory(Sink[Any]):
         self.typed = root.typed  # type: ignore[misc]  # it depends on the format
         self._shards: dict[str, list[SegmentShard]] = {}
         self._tidied: set[str] = set()
+        self._reloaded: set[str] = set()
+        """The tables whose last record is a `reload`. Their next records choose the types anew."""
+        self._folders: dict[str, int] = {}
         self._segment = ""
 
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -175,25 +191,40 @@ class FileHistory(Sink[Any]):
         names = {field.name for field in fields}.union(*() if self.typed else batch.records)
         if not (table := "" if self._is_shared else batch.stream) and not self._is_shared:
             raise Permanent(f"a record does not name its table; add the field {TABLE} to it", code="field")
-        if table not in self._shards or not names <= self._shards[table][-1].fields:
-            await self._open_shard(table, names)
-        shard = self._shards[table][-1]
-        await shard.sink.write(replace(batch, schema=replace(batch.schema, fields=fields)))
-        shard.records += len(batch.records)
+        if (shards := self._shards.setdefault(table, [])) and not self.typed:  # a new header keeps the earlier columns
+            fields += tuple(Field(name, types.NULL) for name in sorted(shards[-1].fields - names))
+        batch = replace(batch, schema=replace(batch.schema, fields=fields))
+        if table in self._reloaded or not shards or not names <= shards[-1].fields:
+            await self._open_shard(table, names, keeps_columns=table not in self._reloaded)
+        self._reloaded = self._reloaded | {table} if self.typed and _is_reload(batch) else self._reloaded - {table}
+        try:
+            await shards[-1].sink.write(batch)
+        except Permanent as error:
+            if error.code != "schema-changed":
+                raise
+            await self._open_shard(table, names, keeps_columns=False)
+            await shards[-1].sink.write(batch)
+        shards[-1].records += len(batch.records)
 
-    async def _open_shard(self, table: str, fields: set[str]) -> None:
-        self._segment = self._segment or f"changes-{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
-        context, shards = self._context, self._shards.setdefault(table, [])
-        shards.append(SegmentShard(sink := await self._create_sink(table), fields.union(*(at.fields for at in shards))))
+    async def _open_shard(self, table: str, fields: set[str], *, keeps_columns: bool) -> None:
+        self._segment = self._segment or f"{_SEGMENT_PREFIX}{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
+        context, shards, sink = self._context, self._shards[table], await self._create_sink(table)
+        sink.keeps_columns = keeps_columns and all(at.sink.keeps_columns for at in shards)
+        shards.append(SegmentShard(sink, fields.union(*(at.fields for at in shards))))
         if len(shards) == 1:
             await self._check_folder(table, sink)
-        await sink.open(replace(context, run=self._segment, shard=_name_shard(len(shards) - 1), replaces=False))
+        run, generation = _name_run(self._segment, len(shards) - 1), self._folders[table]
+        await sink.open(replace(context, run=run, shard=_SHARD, generation=generation, replaces=False))
 
     async def _check_folder(self, table: str, sink: FolderSink[Any]) -> None:
         """Raise Permanent if the folder of a table has lost its history, or has records that are not part of it."""
         context, history = self._context, await sink.read_history(self._context.task)
+        has_history = history.run.startswith(_SEGMENT_PREFIX)
+        self._folders[table] = history.generation if has_history else context.generation
+        if has_history and table in self._journal.tables:
+            return
         is_known = self._journal.tables.get(table) == context.generation
-        has_records = bool(history.run) and history.generation >= context.generation
+        has_records = has_history or (bool(history.run) and history.generation >= context.generation)
         if is_known == has_records or (context.consumed if is_known else self._is_shared):
             return
         if await self._root.use_store(read_journal) != self._journal:
@@ -216,6 +247,7 @@ class FileHistory(Sink[Any]):
         journal = replace(journal, log=end) if context.changes else replace(journal, replay=end)
         tables = journal.tables | dict.fromkeys(pending, context.generation)
         journal = replace(journal, sequence=journal.sequence + 1, tables=tables, segment=self._segment, pending=pending)
+        journal = replace(journal, folders=journal.folders | self._folders)
         if not await self._root.use_store(write_journal, journal):
             raise PositionMoved(None)
         self._journal = journal
@@ -227,21 +259,29 @@ class FileHistory(Sink[Any]):
             await shard.sink.commit(None, Checkpoint(1))
 
     async def _publish_table(self, task: str, journal: Journal, table: str, *, tidies: bool = False) -> None:
-        counts, generation = journal.pending[table], journal.generation
-        shards = [*map(_name_shard, range(len(counts)))]
+        generation = journal.folders.get(table, journal.generation)
         async with self._borrow_sink(table) as sink:
-            await sink.publish(
-                RunSummary(task=task, run=journal.segment, generation=generation, shards=shards, records=sum(counts))
-            )
+            for index, count in enumerate(journal.pending[table]):
+                run = _name_run(journal.segment, index)
+                await sink.publish(
+                    RunSummary(task=task, run=run, generation=generation, shards=[_SHARD], records=count)
+                )
             if tidies and table not in self._tidied:
                 self._tidied.add(table)
                 await sink.use_store(discard_lost_segments, published=journal.segment)
 
     async def _recover_journal(self, task: str, generation: int | None = None) -> Journal:
-        """Read the journal and publish its last segment, unless a newer `generation` will replace that."""
+        """Read the journal and publish its last segment. A newer `generation` does without one that was deleted."""
+
+        async def recover_table(table: str) -> None:
+            if generation not in (None, journal.generation):
+                async with self._borrow_sink(table) as sink:
+                    if not any(journal.segment in folder for folder in await sink.use_store(list_run_folders)):
+                        return
+            await self._publish_table(task, journal, table)
+
         journal = await self._root.use_store(read_journal)
-        if generation in (None, journal.generation):
-            await _run_for_tables(journal.pending, functools.partial(self._publish_table, task, journal))
+        await _run_for_tables(journal.pending, recover_table)
         return journal
 
     async def publish(self, run: RunSummary) -> None:
@@ -338,5 +378,9 @@ def _find_run_end(journal: Journal, context: SinkContext) -> RunEnd:
     return next((end for end in ends if end.run == context.run), RunEnd())
 
 
-def _name_shard(index: int) -> str:
-    return f"{index:04d}"
+def _name_run(segment: str, index: int) -> str:
+    return f"{segment}_{index:04d}"
+
+
+def _is_reload(batch: Batch) -> bool:
+    return not isinstance(batch.records, Columns) and any(at.get(CHANGE) == "reload" for at in batch.records[:1])

@@ -392,7 +392,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         commits = self._chain.read()
         # read the log last: a publish changes it before it removes the chain
         log = read_current_state(self._store, everywhere=self._keeps_layout)
-        self._published_columns = log.get_columns(context.generation)
+        self._published_columns = log.get_columns(context.generation) if self.keeps_columns else []
         self._published_end = self._find_published_end(log, is_new=is_new)
         end = self._published_end or ShardEnd.from_commits(commits)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])

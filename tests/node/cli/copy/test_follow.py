@@ -136,9 +136,11 @@ def test_one_table_is_followed_into_sqlite(postgresql_logical: str) -> None:
 
 def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str) -> None:
     def read_tags() -> list[str]:
-        query = "SELECT id FROM 'lake/tags/*.parquet' WHERE id IS NOT NULL ORDER BY _sequence"
+        last = f"SELECT coalesce(max(_sequence), 0) FROM {files} WHERE _change = 'reload'"
+        query = f"SELECT id FROM {files} WHERE _sequence > ({last}) ORDER BY _sequence"
         return [str(row[0]) for row in query_duckdb(query)]
 
+    files = "read_parquet('lake/tags/*.parquet', union_by_name = true)"
     shop = create_database(postgresql_logical, SHOP)
     assert run_copy(shop, "lake/").returncode == 0
     for arguments in (["--yes"], [], ["--keep-slot", "--yes"], ["--keep-slot"]):
@@ -146,6 +148,7 @@ def test_a_folder_gets_a_history_while_the_command_runs(postgresql_logical: str)
             run_psql(shop, CHANGES)
             wait_for(lambda: read_tags() == run_psql(shop, "TABLE tags ORDER BY id"))
     assert "Continuing where the last call ended" in LOG.read_text()
+    assert query_duckdb(f"SELECT count(*) FROM {files} WHERE _change = 'insert'") == [(4,)]  # no call has lost any
 
 
 def read_ids(table: str) -> list[int]:
