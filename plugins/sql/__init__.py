@@ -1,4 +1,4 @@
-"""Databases as source and sink: MySQL, MariaDB, PostgreSQL and SQLite.
+"""Databases as source and sink: MySQL, MariaDB, PostgreSQL, SQLite and DuckDB.
 
     source       collects tables, views and queries
     sink         writes records and position in one transaction
@@ -12,10 +12,12 @@
     url          parses the URL of a database, and finds its dialect
     database     the interface that source and sink use
     server       deadlines and keepalive for the connections to servers
-    mysql, postgresql, sqlite
+    duckdb, mysql, postgresql, sqlite
                  the dialects: each implements `database` with its driver, and has an entry point
-    mysql_types, postgresql_types, sqlite_types
+    duckdb_types, mysql_types, postgresql_types, sqlite_types
                  the tables of each dialect's types, which `declarations` looks up
+    duckdb_file, duckdb_session, duckdb_values
+                 share a DuckDB file, run transactions on it, and move its values through Arrow
     values       turns values of databases into JSON values
 
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range

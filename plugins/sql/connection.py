@@ -16,6 +16,7 @@ from collect_node.plugin.options import (
     Secret,
     about,
     report_ignored,
+    require_package,
 )
 from plugins.net import get_route, is_command, resolve_host
 from plugins.sql.database import Database
@@ -24,6 +25,7 @@ from plugins.sql.server import ServerDatabase
 from plugins.sql.url import (
     ConnectionSettings,
     DatabaseUrl,
+    Dialect,
     PasswordInUrl,
     Tls,
     list_example_urls,
@@ -42,8 +44,13 @@ class SqlOptions(PluginOptions, kw_only=True):
 
     url: Annotated[str, about("The database, without the password.", *list_example_urls())] = ""
     path: Annotated[
-        str, about("An SQLite file, below a root: the same as `url` with `sqlite:` before it.", "data/shop.db")
+        str,
+        about(
+            "A database file, below a root. It is DuckDB if its name ends in `.duckdb` or `.ddb`, otherwise SQLite.",
+            "data/shop.db",
+        ),
     ] = ""
+    engine: Annotated[str, about("`duckdb` or `sqlite`, if the name in `path` does not tell.", "duckdb")] = ""
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "SHOP_DB"})] = None
     tls: Annotated[
         Tls,
@@ -70,6 +77,9 @@ class SqlOptions(PluginOptions, kw_only=True):
             raise InvalidOption(
                 "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
+        engines = [dialect.schemes[0] for dialect in load_dialects() if not dialect.port]
+        if self.engine and not (self.path and self.engine in engines):
+            raise InvalidOption("engine", "needs path, and must be a database that is a file", allowed=engines)
         try:
             if self.url:
                 parse_database_url(self.url)
@@ -79,6 +89,9 @@ class SqlOptions(PluginOptions, kw_only=True):
             ) from None
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
+        dialect = self.parsed_url.dialect if self.url else self._choose_file_dialect()
+        if dialect.package:
+            require_package("url" if self.url else "path", dialect.package, dialect.package)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.parsed_url.path and self.password:
@@ -88,8 +101,13 @@ class SqlOptions(PluginOptions, kw_only=True):
 
     @property
     def parsed_url(self) -> DatabaseUrl:
-        prefix = "" if self.url else next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path)
-        return parse_database_url(self.url or prefix + self.path)
+        return parse_database_url(self.url or self._choose_file_dialect().prefix + self.path)
+
+    def _choose_file_dialect(self) -> Dialect:
+        name = self.path.lower()
+        return max(
+            load_dialects(), key=lambda at: (self.engine in at.schemes, name.endswith(at.suffixes), at.is_default_for_path)
+        )
 
 
 def list_database_files(options: SqlOptions) -> tuple[str, ...]:
@@ -118,6 +136,7 @@ async def connect_database(
         target=target,
         route=get_route(context.network),
         replication=replication,
+        alert=context.alert if url.path else None,
     )
     if not (pooled and url.host and isinstance(db := settings.create_database(), ServerDatabase)):
         return await _open_connection(settings, context.network)

@@ -7,8 +7,10 @@ the statement holds: quoted names and queries of users may contain `?`, `%` and 
 import abc
 import contextlib
 import functools
+import hashlib
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import msgspec
@@ -268,6 +270,8 @@ class Database(abc.ABC):
     """Whether the dialect has `is_swappable`, `wait_for_readers` and `swap_tables`."""
     takes_tables: ClassVar[bool] = False
     """Whether the dialect has `insert_table`."""
+    column_commit_bytes: ClassVar[int] = 0
+    """If not 0, Arrow columns are committed when they have this size, however many rows they are."""
 
     exports_snapshots: ClassVar[bool] = False
     """Whether other connections can read the snapshot of `begin_snapshot`."""
@@ -406,6 +410,9 @@ class Database(abc.ABC):
     async def list_other_schemas(self, schema: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """List the other schemas of this database that have tables."""
         return []
+
+    async def ensure_schema(self, schema: str) -> None:  # noqa: B027 -- on a server, an administrator creates it
+        """Create the schema of a sink if it is missing."""
 
     @abc.abstractmethod
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
@@ -657,6 +664,16 @@ class Database(abc.ABC):
 def build_lock_wait_error(message: str) -> Retryable:
     """Return the error for a lock that another transaction holds. However often it comes, it is only a wait."""
     return Retryable(message, code="busy", after=1.0, give_up_after=MAX_LOCK_RETRY_SECONDS)
+
+
+def digest_file_versions(database: Path, log_suffix: str) -> str:
+    """Return a text that changes with a database file or its log. Opening them would drop this process's locks."""
+    version = []
+    for file in (database, Path(f"{database}{log_suffix}")):
+        with contextlib.suppress(OSError):
+            status = file.stat()
+            version += [status.st_ino, status.st_size, status.st_mtime_ns] if status.st_size else []
+    return hashlib.blake2b(repr(version).encode(), digest_size=8).hexdigest()
 
 
 def join_or(conditions: Iterable[SqlCondition]) -> SqlCondition:

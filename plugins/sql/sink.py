@@ -21,6 +21,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectError,
+    Columns,
     Erasure,
     Field,
     FirstRun,
@@ -125,7 +126,7 @@ class SqlSinkOptions(SqlOptions):
 
 
 class SqlSink(Sink[SqlSinkOptions]):
-    """Tables of MySQL, MariaDB, PostgreSQL and SQLite."""
+    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = True
@@ -139,7 +140,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._db: Database | None = None
         self._mirror: Mirror | None = None
         self._pending: dict[str, PendingRecords] = {}
-        self._count = self._size = 0
+        self._count = self._bulk_count = self._size = 0
         self._announced = False
         """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
 
@@ -154,7 +155,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     def needs_commit(self) -> bool:
         if self._mirror is not None:
             return self._mirror.is_full
-        return self._count >= MAX_ROWS_PER_COMMIT or self._size >= MAX_BYTES_PER_COMMIT
+        return self._count - self._bulk_count >= MAX_ROWS_PER_COMMIT or self._size >= MAX_BYTES_PER_COMMIT
 
     async def open(self, context: SinkContext) -> Checkpoint:
         """Raise Permanent if a newer run of the task has already opened the table."""
@@ -211,7 +212,9 @@ class SqlSink(Sink[SqlSinkOptions]):
             self._announced = self._status == STAGED
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
         self._count += len(batch.records)
-        self._size += size
+        limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns) else 0
+        self._bulk_count += len(batch.records) if limit else 0
+        self._size += size * MAX_BYTES_PER_COMMIT // limit if limit else size
 
     def _name_table(self, batch: Batch) -> str:
         if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
@@ -438,6 +441,8 @@ class SqlSink(Sink[SqlSinkOptions]):
             except Permanent as error:
                 if error.code != "source-missing":
                     raise
+                if options.schema:
+                    await self._db.ensure_schema(options.schema)
                 await self._state.ensure_tables()
                 await self._ownership.ensure_claims_table()
                 await self._load_state(self._db)
@@ -493,7 +498,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         return RecordsRefused(errors)
 
     def _clear_pending_records(self) -> None:
-        self._pending, self._count, self._size = {}, 0, 0
+        self._pending, self._count, self._bulk_count, self._size = {}, 0, 0, 0
 
 
 class _RolledBack(Exception):

@@ -40,6 +40,7 @@ from plugins.sql.database import (
     TableSchema,
     WriteRules,
     build_lock_wait_error,
+    digest_file_versions,
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import serialize_values, to_base64
@@ -207,13 +208,7 @@ class Sqlite(Database):
         await self.fetch_rows("SELECT 1 FROM sqlite_master LIMIT 1")
 
     async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
-        """Use the times of the files. Opening one here would drop the locks that this process has on it."""
-        version = []
-        for file in (self._file, Path(f"{self._file}-wal")):
-            with contextlib.suppress(OSError):
-                status = file.stat()
-                version += [status.st_ino, status.st_size, status.st_mtime_ns] if status.st_size else []
-        return {"": hashlib.blake2b(repr(version).encode(), digest_size=8).hexdigest()}
+        return {"": digest_file_versions(self._file, "-wal")}
 
     async def _run_trusted(self, statement: str) -> Sequence[Row]:
         """Run a statement of a source that the queries of users may not run."""

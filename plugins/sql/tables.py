@@ -116,7 +116,7 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
         case "decimal" | "date" | "datetime" | "float32":
             return values.cast(target)
         case "timestamp":
-            has_offset = pc.any(pc.ends_with(values, "+00")).as_py()  # MySQL writes none
+            has_offset = pc.any(pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))).as_py()  # MySQL writes none
             return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
         case "time":
             return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)

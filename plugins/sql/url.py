@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin.context import RaiseAlert
 from collect_node.plugin.types import Field
 from collect_node.schema.connections import TlsFiles
 from plugins.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
@@ -69,6 +70,10 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """The default port of the server. 0: the database is a file, and its URL has the form `scheme:root:path`."""
     is_default_for_path: bool = False
     """Whether the option `path`, which has no scheme, names a file of this dialect."""
+    suffixes: tuple[str, ...] = ()
+    """A `path` that ends in one of these names a file of this dialect instead."""
+    package: str = ""
+    """The module that it needs, if only the extra of the same name installs that."""
     case_sensitive: bool = False
     """Whether two tables may have names that differ only in case."""
     reserved_prefixes: tuple[str, ...] = ()
@@ -205,7 +210,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `address`: the host's address, if `[network]` has checked it. `file`: where `url.path` is on this machine.
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     `route`: the SSH tunnel and the TLS files of a named connection.
-    `replication`: the connection will read the server's log.
+    `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     """
 
     url: DatabaseUrl
@@ -217,6 +222,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     route: Route = DIRECT
     replication: bool = False
+    alert: RaiseAlert | None = None
 
     def __post_init__(self) -> None:
         tls = choose_tls_mode(self.tls, self.url.tls)

@@ -46,7 +46,19 @@ class Load(NamedTuple):
     count_rows: Callable[[Path], int]
 
 
-LOADS: dict[str, Load] = {}
+def _load_duckdb(folder: Path, table: pa.Table) -> None:
+    with duckdb.connect(folder / "t.duckdb") as db:
+        db.from_arrow(table).create("t")
+
+
+def _count_duckdb_rows(folder: Path) -> int:
+    with duckdb.connect(folder / "t.duckdb") as db:
+        return len(db.table("t"))
+
+
+LOADS: dict[str, Load] = {
+    "duckdb": Load("sql", lambda _: {"path": "t.duckdb", "table": "t"}, _load_duckdb, _count_duckdb_rows),
+}
 
 
 async def load_with_sink(load: Load, folder: Path, table: pa.Table) -> None:
