@@ -33,7 +33,7 @@ def copy(
     incremental: str | None = None,
     key: str | Iterable[str] = (),
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
-    source_format: Literal["csv", "jsonl", "json", "parquet", "lines", "sqlite"] | None = None,
+    source_format: Literal["csv", "jsonl", "json", "parquet", "lines", "sqlite", "duckdb"] | None = None,
     set: Mapping[str, Any] | None = None,  # noqa: A002 -- as above
     follow: bool = False,
     keep_slot: bool = False,

@@ -13,8 +13,10 @@ from plugins.files.stores.schemes import STORE_OPTIONS
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""
 
+DATABASE_FILES = ("sqlite", "duckdb")
+"""The databases that are files. Each name is a format and a scheme."""
 SCHEMES = {
-    **dict.fromkeys(("postgresql", "postgres", "mysql", "mariadb", "sqlite"), "sql"),
+    **dict.fromkeys(("postgresql", "postgres", "mysql", "mariadb", *DATABASE_FILES), "sql"),
     **dict.fromkeys(("mongodb", "mongodb+srv"), "mongodb"),
     **dict.fromkeys(("redis", "rediss"), "redis"),
     **dict.fromkeys(("amqp", "amqps"), "rabbitmq"),
@@ -30,13 +32,14 @@ SUFFIXES = {
     ".json": "json",
     ".parquet": "parquet",
     **dict.fromkeys((".db", ".sqlite", ".sqlite3"), "sqlite"),
+    **dict.fromkeys((".duckdb", ".ddb"), "duckdb"),
 }
 """Suffix -> format."""
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".lzma", ".zip")
-SOURCE_FORMATS = ("csv", "jsonl", "json", "parquet", "lines", "sqlite")
-SINK_FORMATS = ("parquet", "csv", "jsonl", "sqlite")
+SOURCE_FORMATS = ("csv", "jsonl", "json", "parquet", "lines", *DATABASE_FILES)
+SINK_FORMATS = ("parquet", "csv", "jsonl", *DATABASE_FILES)
 
-_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://|(sqlite):", re.IGNORECASE)
+_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://|(duckdb|sqlite):", re.IGNORECASE)
 
 
 class InvalidAddress(ValueError):
@@ -96,8 +99,8 @@ def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
 
 def _build_server(url: str) -> dict[str, Any]:
     scheme = get_scheme(url)
-    if scheme == "sqlite":  # as in SQLAlchemy: sqlite:///relative.db and sqlite:////absolute.db
-        return {"plugin": "sql", "path": re.sub(r"^///?", "", url.partition(":")[2])}
+    if scheme in DATABASE_FILES:  # as in SQLAlchemy: sqlite:///relative.db and sqlite:////absolute.db
+        return build_database_file(re.sub(r"^///?", "", url.partition(":")[2]), scheme)
     if scheme not in SCHEMES:
         known = ", ".join(f"{name}://" for name in (*SCHEMES, *STORE_OPTIONS))
         raise InvalidAddress(f"the scheme {scheme}:// is not known; use a path, or one of {known}")
@@ -106,9 +109,19 @@ def _build_server(url: str) -> dict[str, Any]:
 
 def _build_file(address: str, file_format: str) -> dict[str, Any]:
     path = address[len("file://") :] if get_scheme(address) == "file" else address
-    if file_format == "sqlite" and get_scheme(path):
-        raise InvalidAddress("an SQLite database must be a file on this host")
-    return {"plugin": "sql" if file_format == "sqlite" else file_format, "path": path.rstrip("/") or path}
+    if file_format not in DATABASE_FILES:
+        return {"plugin": file_format, "path": path.rstrip("/") or path}
+    if get_scheme(path):
+        raise InvalidAddress(
+            f"{'an SQLite' if file_format == 'sqlite' else 'a DuckDB'} database must be a file on this host"
+        )
+    return build_database_file(path.rstrip("/") or path, file_format)
+
+
+def build_database_file(path: str, engine: str) -> dict[str, Any]:
+    """Build the table for one of the `DATABASE_FILES`. It names the engine only if the suffix does not."""
+    implied = "duckdb" if SUFFIXES.get(split_suffix(path)[0]) == "duckdb" else "sqlite"
+    return {"plugin": "sql", "path": path} | ({} if engine == implied else {"engine": engine})
 
 
 def _build_format_error(suffix: str, given: str, formats: tuple[str, ...], hint: str = "") -> InvalidAddress:

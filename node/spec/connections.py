@@ -97,7 +97,7 @@ def build_connection(
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
     if re.search(rb'\{"secret":"(?:[^"\\]|\\.)*"\}', msgspec.json.encode(given.options)):
         raise InvalidOption("options", "name a secret", remedy="give the value itself; it is stored as a secret")
-    spec = _normalize_sqlite(given) if scheme == "sqlite" else _split_credentials(given, scheme)
+    spec = _normalize_file(given, scheme) if scheme in addresses.DATABASE_FILES else _split_credentials(given, scheme)
     info = ConnectionInfo(
         name=name,
         tenant=tenant,
@@ -115,10 +115,10 @@ def build_connection(
     return Connection(replace(info, fingerprint=place, place=place), spec)
 
 
-def _normalize_sqlite(spec: ConnectionSpec) -> ConnectionSpec:
+def _normalize_file(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
     if spec.password or spec.ssh or spec.tls:
         raise InvalidOption("url", "names a file, which has no password, SSH tunnel or TLS files")
-    return replace(spec, url="sqlite:" + addresses.build_source(spec.url)["path"])
+    return replace(spec, url=f"{scheme}:" + addresses.build_source(spec.url)["path"])
 
 
 def _split_url(url: str) -> SplitResult:
@@ -235,7 +235,7 @@ def list_servers(spec: ConnectionSpec) -> list[Endpoint]:
         from plugins.files.stores.address import locate_server
 
         return _parse_endpoints(locate_server(spec.url, spec.options))
-    return [] if spec.url.startswith("sqlite:") else _parse_endpoints(spec.url)
+    return [] if spec.url.startswith(("duckdb:", "sqlite:")) else _parse_endpoints(spec.url)
 
 
 def list_sign_in_urls(spec: ConnectionSpec) -> list[str]:
@@ -293,7 +293,7 @@ def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
 def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -> PluginTable:
     """Return the table with the address that the connection has now. Raises InvalidOption."""
     fields = plugin.Options.__struct_encode_fields__
-    is_file = info.url.startswith("sqlite:") or get_store_option(info.url)
+    is_file = info.url.startswith(("duckdb:", "sqlite:")) or get_store_option(info.url)
     option = "path" if is_file or "url" not in fields else "url"
     needed = [option, *info.options, *["headers"] * info.url.startswith("http"), *["password"] * (info.plugin == "sql")]
     if not set(needed).issubset(fields):
@@ -304,9 +304,16 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
                 name, "cannot be used with connection", remedy="remove it, and set it on the connection"
             )
     bound = _move_addresses(table, option, info)
+    if (scheme := addresses.get_scheme(info.url)) in addresses.DATABASE_FILES:
+        bound.pop("engine", None)
+        bound = addresses.build_database_file(str(bound["path"]), scheme) | bound
     for request in _list_requests(bound):
         _check_request(request)
     return bound | {"connection_url": f"{info.url}#{info.fingerprint}"}
+
+
+def _strip_engine(url: str) -> str:
+    return url.partition(":")[2] if addresses.get_scheme(url) in addresses.DATABASE_FILES else url
 
 
 def _list_requests(table: PluginTable) -> list[PluginTable]:
@@ -327,8 +334,8 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
     before = str(table.get("connection_url", info.url)).partition("#")[0]
 
     def move_address(request: PluginTable) -> PluginTable:
-        given, base = str(request.get(option, "")), info.url.removeprefix("sqlite:")
-        if given in ("", base, before.removeprefix("sqlite:")):
+        given, base = str(request.get(option, "")), _strip_engine(info.url)
+        if given in ("", base, _strip_engine(before)):
             return request | {option: base}
         if not info.url.startswith(BASE_SCHEMES):
             raise InvalidOption(option, "cannot be used with connection, which has the address", remedy="remove it")
@@ -379,7 +386,7 @@ def _check_request(request: PluginTable) -> None:
 def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: Any) -> str | None:
     """Return a host that the options of a bound table name besides the connection's, as a header `Host` can."""
     url = table["connection_url"].partition("#")[0]
-    if url.startswith("sqlite:") or get_store_option(url):
+    if url.startswith(("duckdb:", "sqlite:")) or get_store_option(url):
         return None
     for address in list_recipients(plugin, options):
         with contextlib.suppress(InvalidHost):

@@ -61,7 +61,7 @@ RESERVED_KEYS = {
     "transform": frozenset({"plugin"}),
     "sink": CONNECTION_KEYS | {"plugin", "key", "mode"},
 }
-_SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite")
+_SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite", "duckdb")
 KINDS = {"source": "collector", "sink": "sink", "transform": "transform"}
 
 

@@ -25,7 +25,7 @@ def build_program_table(step: StepSpec) -> PluginTable:
 
 def explain_forbidden_sql(table: PluginTable, *, isolated: bool, allowed: bool) -> str:
     """Say why a step may not run SQL in this sink; "" if it may. `allowed`: the `allow_sql` of its connection."""
-    embedded = bool(table.get("path")) or str(table.get("url")).lower().startswith("sqlite:")
+    embedded = bool(table.get("path")) or str(table.get("url")).lower().startswith(("duckdb:", "sqlite:"))
     if embedded and isolated:
         return "an isolated tenant cannot run SQL steps in an embedded database"
     if allowed or (embedded and "connection" not in table):

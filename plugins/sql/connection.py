@@ -106,7 +106,8 @@ class SqlOptions(PluginOptions, kw_only=True):
     def _choose_file_dialect(self) -> Dialect:
         name = self.path.lower()
         return max(
-            load_dialects(), key=lambda at: (self.engine in at.schemes, name.endswith(at.suffixes), at.is_default_for_path)
+            load_dialects(),
+            key=lambda at: (self.engine in at.schemes, name.endswith(at.suffixes), at.is_default_for_path),
         )
 
 

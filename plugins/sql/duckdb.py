@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, types
 from collect_node.plugin.types import Field, Type
-from collect_node.plugin.values import build_converter, convert_value, has_python_form
+from collect_node.plugin.values import build_converter, has_python_form
 from plugins.sql import duckdb_types
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -31,7 +31,6 @@ from plugins.sql.database import (
     digest_file_versions,
     join_and,
 )
-from plugins.sql.duckdb_file import quote_text
 from plugins.sql.duckdb_session import ArrowParameter, Session, bind_parameters, fetch_result
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import describe_decimal
@@ -44,6 +43,7 @@ _OF_TABLE = f"{_IN_SCHEMA} AND lower(table_name) = lower({PLACEHOLDER})"
 _NAME = r'"(?:[^"]|"")*"'
 _CONFLICT_KEY = re.compile(rf"ON CONFLICT \(({_NAME}(?:, {_NAME})*)\)")
 _INDEX_COLUMNS = re.compile(rf"\(((?:\w+|{_NAME})(?:, (?:\w+|{_NAME}))*)\);$")
+_CREATE_UNIQUE = re.compile(rf'CREATE UNIQUE INDEX (?:{_NAME}|[^("])*')
 _ISO_INTERVAL = (
     "coalesce(nullif(rtrim('P' || concat(nullif(year({0}), 0) || 'Y', nullif(month({0}), 0) || 'M', "
     "nullif(day({0}), 0) || 'D', 'T', nullif(hour({0}), 0) || 'H', nullif(minute({0}), 0) || 'M', "
@@ -159,7 +159,9 @@ class Duckdb(Database):
         views = f"SELECT 1 FROM duckdb_views() WHERE {_OF_TABLE.replace('table_name', 'view_name')}"
         if await self.read_table_version(schema, name) is None and not await self.fetch_rows(views, schema, name):
             return None
-        constraints = await self._read_catalogue("constraints", "constraint_type, constraint_column_names", schema, name)
+        constraints = await self._read_catalogue(
+            "constraints", "constraint_type, constraint_column_names", schema, name
+        )
         required = {names[0] for kind, names in constraints if kind == "NOT NULL"}
         described = await self.describe_columns(self.quote_table(schema, name))
         columns = {column.name: replace(column, nullable=column.name not in required) for column in described}
@@ -225,54 +227,48 @@ class Duckdb(Database):
     async def share_definition(self, table: str) -> None:
         """Do nothing: a transaction has the file for itself."""
 
-    async def _list_own_parts(self, schema: str | None, name: str) -> tuple[dict[str, str], list[str]] | None:
-        """Return the DEFAULT clause of each column, and the constraints other than the key and NOT NULL.
+    async def _has_clause(self, schema: str | None, name: str, pattern: str) -> bool:
+        definition = re.sub(rf"{_NAME}|'[^']*'", "", await self.read_table_version(schema, name) or "")
+        return re.search(rf"\b({pattern})\b", definition) is not None
 
-        Returns None if a table is more than that and its indexes, so that a copy would lose something.
-        """
-        definition = re.sub(_NAME, "", await self.read_table_version(schema, name) or "")
-        if not definition or re.search(r"\b(COLLATE|GENERATED ALWAYS|FOREIGN KEY|USING COMPRESSION)\b", definition):
-            return None
-        columns = await self._read_catalogue("columns", "column_name, column_default, comment", schema, name)
-        comments = [*await self._read_catalogue("tables", "comment", schema, name), *columns]
-        if any(row[-1] for row in comments) or await self._read_catalogue("triggers", "1", schema, name):
-            return None
-        if await self.read_foreign_keys(schema, name, incoming=True):
-            return None
-        constraints = await self._read_catalogue("constraints", "constraint_type, constraint_text", schema, name)
-        defaults = {column: f" DEFAULT {default}" for column, default, _ in columns if default}
-        return defaults, [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
+    async def _is_copyable(self, schema: str | None, name: str) -> bool:
+        """Check that `_create_copy` would lose nothing of a table but its indexes."""
+        for view, test in (("tables", "comment NOT NULL"), ("columns", "comment NOT NULL"), ("triggers", "true")):
+            if (True,) in await self._read_catalogue(view, test, schema, name):
+                return False
+        has_more = await self._has_clause(schema, name, "COLLATE|GENERATED ALWAYS|FOREIGN KEY|USING COMPRESSION")
+        return not (has_more or await self.read_foreign_keys(schema, name, incoming=True))
 
-    async def _create_copy(self, schema: str | None, name: str, copy: str, change: TableChange) -> bool:
-        """Create an empty table like another one, with a change. Returns False if that would lose something."""
-        table, own_parts = await self.describe_table(schema, name), await self._list_own_parts(schema, name)
-        if table is None or own_parts is None:
-            return False
+    async def _create_copy(self, schema: str | None, name: str, copy: str, change: TableChange) -> None:
+        """Create an empty table with the columns, defaults, checks and unique keys of another, and with a change."""
+        table = await self.describe_table(schema, name)
+        assert table is not None
         fields = {at: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for at, old in table.columns.items()}
         fields |= {column.name: column for column in change.columns}
-        parts = [self.format_column(field) + own_parts[0].get(at, "") for at, field in fields.items()] + own_parts[1]
+        rows = await self._read_catalogue("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
+        parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]
+        constraints = await self._read_catalogue("constraints", "constraint_type, constraint_text", schema, name)
+        parts += [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
         if key := table.key if change.key is None else change.key:
             parts.append(f"PRIMARY KEY ({self.quote_columns(key)})")
         await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} ({', '.join(parts)})")
-        return True
 
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         async with self.transaction():
-            if not unchecked and await self._create_copy(schema, name, copy, TableChange(())):
-                copied = await self._list_indexes(schema, copy)
-                for number, index in enumerate(await self._list_indexes(schema, name)):
-                    if index.unique and index not in copied:
-                        on = f"{self.quote_table(schema, copy)} ({self.quote_columns(index.columns)})"
-                        await self.execute(f"CREATE UNIQUE INDEX {self.quote_name(f'{copy}_{number}')} ON {on}")
-
-    async def _list_indexes(self, schema: str | None, name: str) -> Sequence[TableIndex]:
-        table = await self.describe_table(schema, name)
-        return table.indexes if table else ()
+            is_table = await self.read_table_version(schema, name) is not None
+            if unchecked or not is_table or await self._has_clause(schema, name, "GENERATED ALWAYS"):
+                return
+            await self._create_copy(schema, name, copy, TableChange(()))
+            for number, (sql,) in enumerate(await self._read_catalogue("indexes", "sql", schema, name)):
+                if head := _CREATE_UNIQUE.match(sql):
+                    index = f"{self.quote_name(f'{copy}_{number}')} ON {self.quote_table(schema, copy)}"
+                    await self.execute(f"CREATE UNIQUE INDEX {index} {sql[head.end() :]}")
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
         quoted, copy = self.quote_table(schema, name), "_collect_altered"
-        if await self._create_copy(schema, name, copy, change):
+        if await self._is_copyable(schema, name):
+            await self._create_copy(schema, name, copy, change)
             indexes = await self._read_catalogue("indexes", "sql", schema, name)
             if not change.empty:
                 await self.execute(f"INSERT INTO {self.quote_table(schema, copy)} SELECT * FROM {quoted}")
@@ -294,7 +290,9 @@ class Duckdb(Database):
         await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} RENAME TO {self.quote_name(name)}")
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:
-        is_plain = await self._list_own_parts(schema, name) == ({}, [])
+        is_plain = await self._is_copyable(schema, name) and not await self._has_clause(
+            schema, name, "DEFAULT|CHECK|UNIQUE"
+        )
         return is_plain and not await self._read_catalogue("indexes", "1", schema, name)
 
     async def wait_for_readers(self) -> bool:
@@ -347,7 +345,11 @@ class Duckdb(Database):
         if not has_python_form(values, column.value_type):
             convert = build_converter(column.value_type)
             values = [None if value is None else convert(value) for value in values]
-        return [value if value is None else encode_interval(value) for value in values] if column.kind == "interval" else values
+        return (
+            [value if value is None else encode_interval(value) for value in values]
+            if column.kind == "interval"
+            else values
+        )
 
     def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
         cast = f"CAST({PLACEHOLDER} AS {column.type})"

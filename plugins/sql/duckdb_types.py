@@ -96,7 +96,9 @@ def _choose_type(source: Type, *, nested: bool = False) -> tuple[Type, str]:
         return types.JSON, "JSON"
     if source.children:
         stored, parts = zip(*(_choose_type(child.type, nested=True) for child in source.children), strict=True)
-        members = ", ".join('"{}" {}'.format(at.replace('"', '""'), part) for at, part in zip(names, parts, strict=True))
+        members = ", ".join(
+            '"{}" {}'.format(at.replace('"', '""'), part) for at, part in zip(names, parts, strict=True)
+        )
         declarations = {"list": f"{parts[0]}[]", "map": f"MAP({', '.join(parts)})", "struct": f"STRUCT({members})"}
         return Type(source.kind, children=tuple(map(Field, names, stored))), declarations[source.kind]
     declaration = _NANOSECONDS[source.kind] if source.unit == "ns" else fill_declaration(TO_NATIVE, source)

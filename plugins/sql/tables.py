@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import arrow, types
+from collect_node.plugin import arrow, times, types
 from collect_node.plugin.types import Type
 from collect_node.plugin.values import build_converter
 from plugins.sql.database import Column, Row
@@ -100,6 +100,8 @@ def find_extreme_rows(values: pa.ChunkedArray) -> list[int]:
 def _convert_column(values: pa.ChunkedArray, column: Column) -> pa.Array | pa.ChunkedArray:
     own = column.value_type
     target = arrow.to_arrow_type(own)
+    if pa.types.is_time64(values.type) and (pc.max(values).value or 0) * types.NANOSECONDS[own.unit] >= times.DAY:
+        raise ValueError("Arrow has no 24:00:00")
     if values.type == target or (column.inferred and own.kind in ("date", *types.TIMED_KINDS, "uuid")):
         return values
     if (own.kind == "boolean" or not column.inferred) and (parsed := _parse_column(values, own, target)) is not None:
@@ -116,7 +118,9 @@ def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa
         case "decimal" | "date" | "datetime" | "float32":
             return values.cast(target)
         case "timestamp":
-            has_offset = pc.any(pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))).as_py()  # MySQL writes none
+            has_offset = pc.any(
+                pc.or_(pc.ends_with(values, "+00"), pc.ends_with(values, "Z"))
+            ).as_py()  # MySQL writes none
             return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
         case "time":
             return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)

@@ -17,7 +17,7 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError, RunFailed
 from node.execution.trial import Sample
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, query_file
 from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
 from tests.scenarios.test_replication import Server
 from tests.servers import run_postgresql
@@ -157,10 +157,15 @@ async def test_values_from_the_log_equal_those_of_the_table(task: Replication) -
     assert task.list_differences() == []
 
 
-@pytest.mark.parametrize("system", ["mariadb", "sqlite"])
+@pytest.mark.parametrize("system", ["mariadb", "sqlite", "duckdb"])
 async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.FixtureRequest, system: str) -> None:
     other = ScratchDatabase(request.getfixturevalue(system)) if system == "mariadb" else None
-    sink = {"plugin": "sql", "url": other.url if other else "sqlite:m.db", "table": "{stream}", "on_delete": "delete"}
+    sink = {
+        "plugin": "sql",
+        "url": other.url if other else f"{system}:m.db",
+        "table": "{stream}",
+        "on_delete": "delete",
+    }
     chance = random.Random(system)
     await task.run_task(BANK, sink=sink)
     for last in (
@@ -172,6 +177,8 @@ async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.
         for table in ("accounts", "notes", "visits"):
             if other:
                 copied = count_rows(other, "SELECT * FROM {}", table)
+            elif system == "duckdb":
+                copied = Counter(query_file(task.mesh.root / "m.db", f"SELECT * FROM {table}"))
             else:
                 with contextlib.closing(sqlite3.connect(task.mesh.root / "m.db")) as db:
                     copied = Counter(db.execute(f"SELECT * FROM {table}"))

@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import itertools
+import re
 import sqlite3
+import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -79,6 +81,22 @@ async def _execute_on_postgresql(url: str, statements: Sequence[str]) -> list[di
         return [dict(row) for statement in statements for row in await connection.fetch(statement)]
     finally:
         await connection.close()
+
+
+def query_file(file: Path, script: str) -> list[tuple[Any, ...]]:
+    """Run SQL in a DuckDB file with DuckDB alone, as soon as nobody else has the file."""
+    import duckdb
+
+    for _ in range(3000):
+        try:
+            with duckdb.connect() as db:
+                db.execute(f"ATTACH '{file}' AS file; USE file; SET TimeZone = 'UTC'")
+                return db.execute(script).fetchall()
+        except duckdb.Error as error:
+            if not re.search("Could not set lock|Unique file handle", str(error)):
+                raise
+            time.sleep(0.02)
+    raise AssertionError(f"{file} stays locked")
 
 
 class Session(NamedTuple):

@@ -169,7 +169,7 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     except (addresses.InvalidAddress, ValueError) as error:
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None
-    if file_format and table["plugin"] not in FILE_PLUGINS and file_format != "sqlite":
+    if file_format and table["plugin"] not in FILE_PLUGINS and file_format not in addresses.DATABASE_FILES:
         raise UsageError(
             f"{'--source-format' if role == 'source' else '--format'} applies to files, not to this {role}"
         )
@@ -186,7 +186,10 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
 def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec) -> Connection | None:
     """Let the table use a connection if its address names one. TLS files and a tunnel need one too."""
     name, _, path = address.partition(":")
-    is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in ("", "sqlite")
+    is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in (
+        "",
+        *addresses.DATABASE_FILES,
+    )
     if not (is_named or spec.tls or spec.ssh):
         return None
     base = spec.url.removesuffix(path.removeprefix("/")) if is_named else spec.url

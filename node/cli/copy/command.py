@@ -30,7 +30,7 @@ def copy_data(
     incremental: Annotated[Text, Parameter(help="A column that grows. The next call copies only newer rows.")] = "",
     key: Annotated[RepeatedOption, Parameter(help="The columns by which a database sink updates its rows.")] = (),
     sink_format: Annotated[Text, Parameter(name="--format", help="For a folder or -: parquet, csv or jsonl.")] = "",
-    source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines or sqlite.")] = "",
+    source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite or duckdb.")] = "",
     settings: Annotated[
         RepeatedOption, Parameter(name="--set", help="Any key of a task file, such as 'source.delimiter=;'.")
     ] = (),

@@ -86,7 +86,7 @@ def describe_source_files(path: object) -> str:
     """Return a digest that changes when a local source file is added, removed or changed; "" for other sources."""
     if (local := to_local_path(path)) is None:
         return ""
-    names = [str(local), f"{local}-wal"]  # an SQLite database changes there first
+    names = [str(local), f"{local}-wal", f"{local}.wal"]  # a database changes there first
     if is_pattern(str(local)):
         names += sorted(glob.glob(str(local), recursive=True))  # noqa: PTH207 -- the pattern is absolute
     return hash_value([(name, version) for name in names if (version := _read_version(name)) and version[0]])

@@ -1,6 +1,7 @@
 """A node that serves only the process it runs in. It has the usual core, workers and services, but opens no socket."""
 
 import asyncio
+import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
@@ -45,15 +46,20 @@ INSPECT_TIMEOUT = 900.0
 
 
 class AlertCollector(Service):
-    """Keeps the alerts that plugins raise, for the summary of the command."""
+    """Keeps the alerts that plugins raise, for the summary of the command. Prints at once what they wait for."""
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.texts: list[str] = []
+        self._awaited = ""
 
     @handles
     async def _keep_alert(self, call: RaiseAlert) -> None:
-        self.texts.append(call.text)
+        if not call.text.startswith("waiting for "):
+            self.texts.append(call.text)
+        elif call.text != self._awaited:
+            self._awaited = call.text
+            print(call.text, file=sys.stderr, flush=True)
 
 
 class PrivateNode(NodeApp):

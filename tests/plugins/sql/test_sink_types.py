@@ -99,6 +99,7 @@ class Loader:
             "postgresql": "SELECT attname::text, format_type(atttypid, atttypmod), attnotnull, attnum IN (SELECT "
             "unnest(conkey) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p') "
             "FROM pg_attribute WHERE attrelid = 't'::regclass AND attnum > 0 AND NOT attisdropped",
+            "duckdb": "SELECT name, type, \"notnull\", pk FROM pragma_table_info('t')",
             "sqlite": "SELECT name, type, \"notnull\", pk FROM pragma_table_info('t')",
         }.get(
             self.server,

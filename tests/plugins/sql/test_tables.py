@@ -17,9 +17,9 @@ from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, registry
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, query_file
 
-SERVERS = ["postgresql", "mysql8", "mariadb", "sqlite"]
+SERVERS = ["duckdb", "postgresql", "mysql8", "mariadb", "sqlite"]
 MODES: dict[str, dict[str, Any]] = {
     "upsert": {"mode": "upsert", "key": ["id"]},
     "append": {"mode": "append"},
@@ -45,7 +45,7 @@ class Warehouse(JobHarness):
     def __init__(self, folder: Path, server: str, url: str = "") -> None:
         super().__init__(folder)
         self.server, self.base = server, ScratchDatabase(url) if url else None
-        self.url = self.base.url if self.base else "sqlite:a.db"
+        self.url = self.base.url if self.base else f"{server}:a.db"
         self.cadence = Cadence(commit_bytes=2)
         self._runs = 0
 
@@ -62,6 +62,8 @@ class Warehouse(JobHarness):
         if self.base is not None:
             self.base.run(*first)
             return sorted((tuple(row.values()) for row in self.base.fetch_rows(last)), key=repr)
+        if self.server == "duckdb":
+            return sorted(query_file(self.folder / "a.db", script), key=repr)
         with contextlib.closing(sqlite3.connect(self.folder / "a.db", isolation_level=None)) as db:
             db.executescript("; ".join(first))
             return sorted(db.execute(last), key=repr)
@@ -84,7 +86,7 @@ class Warehouse(JobHarness):
 
 
 def open_warehouse(request: pytest.FixtureRequest, folder: Path, server: str) -> Warehouse:
-    return Warehouse(folder, server, "" if server == "sqlite" else request.getfixturevalue(server))
+    return Warehouse(folder, server, "" if server in ("sqlite", "duckdb") else request.getfixturevalue(server))
 
 
 @pytest.fixture(params=SERVERS)
