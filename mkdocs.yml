@@ -85,6 +85,7 @@ nav:
       - Sources, sinks and transforms:
           - Overview: plugins/README.md
           - SQL databases: plugins/sql.md
+          - DuckDB: plugins/duckdb.md
           - REST APIs: plugins/http.md
           - CSV: plugins/csv.md
           - Parquet: plugins/parquet.md

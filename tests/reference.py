@@ -25,7 +25,7 @@ from plugins.mongodb import types as mongodb_types
 from plugins.option_decoding import build_schema
 from plugins.reference import OptionDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
-from plugins.sql import mysql_types, postgresql_types, sqlite_types
+from plugins.sql import duckdb_types, mysql_types, postgresql_types, sqlite_types
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
@@ -67,6 +67,7 @@ def render_part(name: str) -> str:
 def _render_type_tables(*, reading: bool) -> str:
     """One row for each kind: the native types that are read as it, or the native type that it is written as."""
     systems = {"PostgreSQL": postgresql_types, "MySQL, MariaDB": mysql_types, "SQLite": sqlite_types}
+    systems["DuckDB"] = duckdb_types
     tables = {name: module.FROM_NATIVE if reading else module.TO_NATIVE for name, module in systems.items()}
     tables["MongoDB"] = mongodb_types.FROM_NATIVE if reading else mongodb_types.TO_NATIVE
 

@@ -214,7 +214,8 @@ class Duckdb(Database):
         own, other = ("referenced_table", "table_name") if incoming else ("table_name", "referenced_table")
         return await self.fetch_rows(
             f"SELECT constraint_name, NULL, {other}, unnest(constraint_column_names), unnest(referenced_column_names) "
-            f"FROM duckdb_constraints() WHERE constraint_type = 'FOREIGN KEY' AND {_OF_TABLE.replace('table_name', own)}",
+            "FROM duckdb_constraints() WHERE constraint_type = 'FOREIGN KEY' "
+            f"AND {_OF_TABLE.replace('table_name', own)}",
             schema,
             name,
         )

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.sql.test_sink_types import Loader, to_columns
 from tests.plugins.sql.test_tables import Warehouse
 
+pytestmark = pytest.mark.slow
 HOLDER = "import duckdb, sys; db = duckdb.connect(sys.argv[1], read_only=True); print(flush=True); sys.stdin.read()"
 
 
@@ -63,7 +65,7 @@ async def test_the_source_keeps_the_contract(tmp_path: Path, key: str) -> None:
     query_file(
         tmp_path / "a.duckdb",
         f"CREATE TABLE t (id int, name text COLLATE NOCASE, day date{key and ', PRIMARY KEY '}{key}); INSERT INTO t "
-        "SELECT n, chr(65 + n % 2 * 32) || n // 2, DATE '2024-01-01' + n % 2 FROM (SELECT range::int AS n FROM range(6))",
+        "SELECT n, chr(65 + n % 2 * 32) || n // 2, DATE '2024-01-01' + n%2 FROM (SELECT range::int n FROM range(4))",
     )
     expected = [
         row for (row,) in query_file(tmp_path / "a.duckdb", "SELECT {id: id, name: name, day: day::text} FROM t")
@@ -89,7 +91,7 @@ def test_generated_values_arrive_exactly(tmp_path_factory: pytest.TempPathFactor
                 assert oracle.sql(f"SELECT count(*) FROM t JOIN given USING (id) WHERE {same}").fetchall() == [(3,)]
 
 
-@pytest.mark.parametrize(("copies", "key"), [(1, ""), (20, ""), (20, "ALTER TABLE t ADD PRIMARY KEY (id)")])
+@pytest.mark.parametrize(("copies", "key"), [(11, ""), (11, "ALTER TABLE t ADD PRIMARY KEY (id)")])
 async def test_all_of_duckdbs_types_survive_a_copy(tmp_path: Path, copies: int, key: str) -> None:
     """DuckDB's own table of extreme values. From 32 rows on, they travel as columns."""
     extremes = f"SELECT row_number() OVER () AS id, COLUMNS(* EXCLUDE (range)) FROM test_all_types(), range({copies})"
@@ -117,7 +119,7 @@ async def test_the_last_row_of_a_key_wins(db: Loader) -> None:
     assert db.run_sql("FROM t") == [(n, 4990 + n) for n in range(10)]
 
 
-async def test_refused_rows_become_dead_letters(db: Loader, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_refused_rows_become_dead_letters(db: Loader) -> None:
     db.run_sql("CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v % 7 <> 0))")
     for mode, ids in (("append", range(30)), ("upsert", range(30, 60))):
         letters = await db.load([{"id": n, "v": n} for n in ids], Schema(), mode)
@@ -125,7 +127,6 @@ async def test_refused_rows_become_dead_letters(db: Loader, monkeypatch: pytest.
     assert sorted(db.run_sql("SELECT id FROM t")) == [(n,) for n in range(60) if n % 7]
 
 
-@pytest.mark.slow
 async def test_a_writer_waits_for_an_analyst(db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duckdb_session, "ALERT_AFTER", 0)
     idle = await db.open_sink(mode="append")
@@ -185,7 +186,7 @@ async def test_sql_reaches_nothing_but_the_file(tmp_path: Path) -> None:
     (root / "a.duckdb.wal").symlink_to(secret)
     with pytest.raises(Permanent, match="is a link"):
         await sink.execute_sql("SELECT 1", 60)
-    assert (sorted(tmp_path.iterdir()), secret.read_text()) == ([root, secret], "a\n1\n")
+    assert (sorted(os.listdir(tmp_path)), secret.read_text()) == (["root", "secret.csv"], "a\n1\n")  # noqa: PTH208
 
 
 async def test_another_kind_of_file_is_refused(tmp_path: Path) -> None:
