@@ -4,9 +4,9 @@
 import contextlib
 import datetime as dt
 import re
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -37,6 +37,8 @@ from plugins.sql.values import describe_decimal
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+T = TypeVar("T")
 
 _IN_SCHEMA = f"database_name = current_database() AND lower(schema_name) = lower(coalesce({PLACEHOLDER}, 'main'))"
 _OF_TABLE = f"{_IN_SCHEMA} AND lower(table_name) = lower({PLACEHOLDER})"
@@ -113,10 +115,10 @@ class Duckdb(Database):
 
         yield fetch_rows
 
-    async def _read_result(self, statement: str, values: Sequence[Any], read: Any) -> Any:
+    async def _read_result(self, statement: str, values: Sequence[Any], read: Callable[[Any], T]) -> T:
         from plugins.sql.duckdb_values import FETCH_ROWS
 
-        def read_batches(db: Any) -> Any:
+        def read_batches(db: Any) -> T:
             with bind_parameters(db, statement, values) as (parsed, parameters):
                 return read(db.sql(parsed, params=parameters).to_arrow_reader(FETCH_ROWS))
 

@@ -106,7 +106,7 @@ class SharedFile:
         import duckdb
 
         time.sleep(max(0.0, self._pause_until - time.monotonic()))
-        for name in (self.path, self._temporary, *(f"{self.path}{suffix}" for suffix in _LOG_SUFFIXES)):
+        for name in (str(self.path), self._temporary, *(f"{self.path}{suffix}" for suffix in _LOG_SUFFIXES)):
             if Path(name).resolve() != Path(name):  # DuckDB takes no descriptor, and follows links
                 self._close_instance()
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")

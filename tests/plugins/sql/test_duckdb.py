@@ -34,7 +34,7 @@ HOLDER = "import duckdb, sys; db = duckdb.connect(sys.argv[1], read_only=True); 
 @contextlib.contextmanager
 def open_as_analyst(file: Path) -> Iterator[int]:
     """Hold the file in another process, and yield its id."""
-    command = [sys.executable, "-c", HOLDER, file]
+    command = [sys.executable, "-c", HOLDER, str(file)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline()
