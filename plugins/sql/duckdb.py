@@ -348,11 +348,9 @@ class Duckdb(Database):
         if not has_python_form(values, column.value_type):
             convert = build_converter(column.value_type)
             values = [None if value is None else convert(value) for value in values]
-        return (
-            [value if value is None else encode_interval(value) for value in values]
-            if column.kind == "interval"
-            else values
-        )
+        if column.kind == "interval":
+            return [None if value is None else encode_interval(value) for value in values]
+        return values
 
     def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
         cast = f"CAST({PLACEHOLDER} AS {column.type})"

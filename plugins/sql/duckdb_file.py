@@ -163,11 +163,9 @@ def quote_text(text: str) -> str:
 
 
 def _describe_holder(message: str) -> str:
-    import psutil
-
     if (match := _HOLDER.search(message)) is None:
         return "another program"
-    with contextlib.suppress(psutil.Error):
-        if psutil.Process(int(match[2])).status() == psutil.STATUS_STOPPED:
+    with contextlib.suppress(OSError):
+        if "(stopped)" in Path(f"/proc/{match[2]}/status").read_text(errors="replace"):
             return f"the suspended process {match[1]}"
     return match[1]

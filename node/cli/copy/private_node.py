@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from gossip.member import Member, MemberState
 from node.app import NodeApp
 from node.calls import handles
+from node.cli.copy.files import shorten_paths
 from node.clock import read_boottime
 from node.config.config import Config
 from node.core import user_facts
@@ -59,7 +60,7 @@ class AlertCollector(Service):
             self.texts.append(call.text)
         elif call.text != self._awaited:
             self._awaited = call.text
-            print(call.text, file=sys.stderr, flush=True)
+            print(shorten_paths(call.text), file=sys.stderr, flush=True)
 
 
 class PrivateNode(NodeApp):

@@ -113,6 +113,13 @@ async def test_nested_types_stay_nested_and_widen(db: Loader) -> None:
     assert db.run_sql("SELECT v[1].a, v[1].b['k']::text FROM t") == [(1, None), (999, "2024-01-31")]
 
 
+@pytest.mark.parametrize("mode", ["append", "upsert"])
+async def test_large_integers_and_fractions_share_a_column_of_text(db: Loader, mode: str) -> None:
+    for number, value in enumerate((2**53 + 1, 0.5)):
+        assert await db.load([{"id": number, "n": value}], Schema(), mode) == []
+    assert db.run_sql("SELECT n FROM t") == [("0.5",), (str(2**53 + 1),)]
+
+
 async def test_the_last_row_of_a_key_wins(db: Loader) -> None:
     rows = Columns(pa.table({"id": [n % 10 for n in range(5000)], "v": range(5000)}))
     await db.load(rows, build_schema(id="int64", v="int64"), "upsert")
