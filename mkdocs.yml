@@ -91,6 +91,9 @@ nav:
           - Parquet: plugins/parquet.md
           - JSON Lines: plugins/jsonl.md
           - JSON: plugins/json.md
+          - Excel: plugins/excel.md
+          - XML: plugins/xml.md
+          - Avro: plugins/avro.md
           - Lines of text: plugins/lines.md
           - MongoDB: plugins/mongodb.md
           - Redis: plugins/redis.md

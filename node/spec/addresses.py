@@ -27,16 +27,22 @@ FILE_SCHEMES = (*STORE_OPTIONS, "http", "https")
 """Schemes of the URLs that the file plugins take as their option `path`."""
 
 SUFFIXES = {
+    ".avro": "avro",
     **dict.fromkeys((".csv", ".tsv"), "csv"),
+    **dict.fromkeys((".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"), "excel"),
     **dict.fromkeys((".jsonl", ".ndjson"), "jsonl"),
     ".json": "json",
     ".parquet": "parquet",
     **dict.fromkeys((".db", ".sqlite", ".sqlite3"), "sqlite"),
     **dict.fromkeys((".duckdb", ".ddb"), "duckdb"),
+    ".xml": "xml",
 }
 """Suffix -> format."""
-COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".lzma", ".zip")
-SOURCE_FORMATS = ("csv", "jsonl", "json", "parquet", "lines", *DATABASE_FILES)
+_CODEC_SUFFIXES = (".gz", ".bz2", ".xz", ".lzma", ".zst", ".zstd")
+_TAR_SUFFIXES = (".tar", ".tgz", ".tbz", ".tbz2", ".txz", ".tzst", *(f".tar{codec}" for codec in _CODEC_SUFFIXES))
+ARCHIVE_SUFFIXES = (".zip", *_TAR_SUFFIXES)
+COMPRESSION_SUFFIXES = (*ARCHIVE_SUFFIXES, *_CODEC_SUFFIXES)
+SOURCE_FORMATS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml", *DATABASE_FILES)
 SINK_FORMATS = ("parquet", "csv", "jsonl", *DATABASE_FILES)
 
 _SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://|(duckdb|sqlite):", re.IGNORECASE)

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
+from node.cli.copy.files import detect_member_format
 from node.cli.failures import UsageError, format_json
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
@@ -31,7 +32,7 @@ TABLE_OPTIONS = {
     "mongodb": "collection", "mongodb-changes": "collection",
 }  # fmt: skip
 """Plugin -> its option that names a table."""
-FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines")
+FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +89,8 @@ def resolve_address(role: str, address: str) -> ConnectionSpec:
 
 def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry) -> DraftTask:
     """Build the task. Its credentials become secrets. Raises UsageError."""
-    source = _build_endpoint("source", connections["source"], arguments.source_format)
+    source_format = arguments.source_format or detect_member_format(connections["source"].url)
+    source = _build_endpoint("source", connections["source"], source_format)
     sink = _build_endpoint("sink", connections["sink"], arguments.sink_format)
     named = [
         connection
@@ -220,6 +222,10 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     option = TABLE_OPTIONS.get(source["plugin"])
     if source["plugin"] != "sql" and (arguments.query or arguments.schema):
         raise UsageError(f"{'--query' if arguments.query else '--schema'} needs an SQL database as the source")
+    if source["plugin"] == "excel" and (tables or not _takes_one_table(task["sink"], arguments)):
+        option = "sheet"
+    elif source["plugin"] == "excel":
+        source["sheet"] = ""
     if option is None or arguments.query:
         if len(tables) > 1 or any(map(is_stream_pattern, tables)):
             raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
@@ -241,6 +247,13 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if tables:
         task["streams"] = {"*": {"skip": True}} | {name: {"skip": False} for name in tables}
     return PLACEHOLDER
+
+
+def _takes_one_table(sink: Table, arguments: CopyArguments) -> bool:
+    """Check whether the sink is a single file, standard output, or a table that `--sink-table` names."""
+    is_file = arguments.sink == addresses.STANDARD_STREAM or bool(addresses.split_suffix(arguments.sink)[0])
+    is_single = bool(arguments.sink_table) or (sink["plugin"] in FILE_PLUGINS and is_file)
+    return is_single and PLACEHOLDER not in arguments.sink + arguments.sink_table
 
 
 def find_default_schema(table: Mapping[str, Any]) -> str:

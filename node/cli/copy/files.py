@@ -26,6 +26,9 @@ import msgspec
 from collect_node.plugin.tree import is_pattern
 from node.cli.failures import UsageError
 from node.spec import addresses
+from plugins.files.stores.compression import detect_codec_by_suffix
+from plugins.files.stores.inputs import CORRUPTION_ERRORS, StoredFile, list_members
+from plugins.files.stores.zstd import open_zstd_writer
 from state.storage.durable import replace_file, sync_folder
 
 HOST_ROOT = "host"
@@ -36,7 +39,9 @@ _COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
     ".gz": lambda file: gzip.GzipFile("", "wb", 6, file),
     ".bz2": lambda file: bz2.BZ2File(file, "wb"),
     ".xz": functools.partial(lzma.LZMAFile, mode="wb"),
+    ".zst": open_zstd_writer,
 }
+_MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
 
 
 def hash_value(value: object) -> str:
@@ -131,6 +136,27 @@ def move_work_file(work: Path, target: Path, origin: str) -> None:
     sync_folder(target.parent)
 
 
+def detect_member_format(address: str) -> str:
+    """Return the format of the members of a local archive whose name has none; otherwise "". Raises UsageError."""
+    suffix, compression = addresses.split_suffix(address)
+    if suffix in addresses.SUFFIXES or compression not in addresses.ARCHIVE_SUFFIXES or addresses.get_scheme(address):
+        return ""
+    path = Path(next(iter(sorted(glob.glob(address, recursive=True))), address))  # noqa: PTH207 -- may be absolute
+    try:
+        file = StoredFile(name=str(path), label="", size=path.stat().st_size, open=lambda: path.open("rb"))
+        members, _ = list_members(file, detect_codec_by_suffix(path.name) or "tar")
+    except (OSError, *CORRUPTION_ERRORS) as error:
+        raise UsageError(
+            f"source {address}: the archive cannot be read ({getattr(error, 'strerror', '') or error})"
+        ) from None
+    found = {addresses.SUFFIXES.get(addresses.split_suffix(member.name)[0], "") for member in members} - {"", "sqlite"}
+    if len(found) > 1:
+        raise UsageError(
+            f"source {address}: it has files of the formats {', '.join(sorted(found))}; choose one with --source-format"
+        )
+    return next(iter(found), "")
+
+
 def spool_input(address: str, file: Path) -> str:
     """Save standard input or a pipe, which can be read only once. Returns the format that its first bytes suggest."""
     with contextlib.ExitStack() as stack:
@@ -140,8 +166,8 @@ def spool_input(address: str, file: Path) -> str:
         spool.write(start)
         shutil.copyfileobj(pipe, spool, 1 << 20)
     text = start.removeprefix(b"\xef\xbb\xbf").lstrip()
-    if start.startswith(b"PAR1"):
-        return "parquet"
+    if known := next((name for magic, name in _MAGIC_BYTES.items() if text.startswith(magic)), ""):
+        return known
     if text.startswith(b"{"):
         return "jsonl" if text.partition(b"\n")[0].strip() != b"{" else "json"
     return {b"[": "json", b"": "jsonl"}.get(text[:1], "csv")

@@ -1,15 +1,19 @@
 """The file plugins. Each parses or encodes one format, and leaves the rest to `reading` and `writing`.
 
+avro            the source for Avro
 csv             the source and the sink for CSV
 csv_dialect     the options of the source, and the detection of the delimiter and the header
 csv_reader      parses the records of a CSV file
 csv_columns     parses blocks of CSV with Arrow
+excel           the source for workbooks, which excel_process parses in a process of its own
 json_types      the types of JSON and JSON Lines files
 json            the source for JSON documents
 jsonl           the source and the sink for JSON Lines
 jsonl_columns   parses blocks of JSON Lines into Arrow tables
 text            the source for lines of text, such as logs
 line_source     the base class of the sources that have one record in each line
+sequence        the base classes of the sources for Avro, Excel and XML
+xml             the source for XML documents
 parquet_source  the source for Parquet
 parquet_sink    the sink for Parquet, with its column types in parquet_columns and its writer in parquet_tables
 """

@@ -24,6 +24,8 @@ DELIMITER_SENTINEL, NULL_SENTINEL = "\ud800", "\ud801"
 second marks a null. Python's CSV reader supports neither.
 """
 _SNIFF_ROWS = 200
+_VALUE = re.compile(r"\s*(?:[+-]?\d+(?:[.,]\d+)?(?:[eE][+-]?\d+)?|\d{1,4}[./-]\d\d?[./-]\d{1,4}(?:[T ][\d:.+Z-]+)?)\s*")
+"""A number or a date."""
 _SEP_LINE = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
 """Excel writes and reads this line above a table; it names the delimiter."""
 
@@ -38,12 +40,19 @@ class CsvOptions(FileOptions, kw_only=True):
         str, about("A character that makes the next one literal, as in files from MySQL and Spark.", "\\")
     ] = ""
     header: Annotated[
-        bool | Literal["skip"],
-        about("Whether the first record names the columns. `skip`: ignore it and use `columns`.", "skip"),
-    ] = True
+        bool | Literal["auto", "skip"],
+        about(
+            "Whether the first record names the columns. `auto`: it does, unless it begins with a number or a date. "
+            "`skip`: ignore it and use `columns`.",
+            "skip",
+        ),
+    ] = "auto"
     columns: Annotated[
         list[str],
-        about("The names of the columns, in order. Required unless `header` is `true`.", ["id", "city"]),
+        about(
+            "The names of the columns, in order, if `header` is `false` or `skip`. By default `column_1` and so on.",
+            ["id", "city"],
+        ),
     ] = []
     types: Annotated[
         dict[str, TypeName],
@@ -76,13 +85,13 @@ class CsvOptions(FileOptions, kw_only=True):
         super().__post_init__()
         self._check_special_chars()
         check_type_names(self.types)
-        if self.header is True and self.columns:
+        if self.header in (True, "auto") and self.columns:
             raise InvalidOption(
                 "columns",
                 "cannot be given, because the header names them",
                 remedy='remove columns, or set header = "skip" to replace the names in the header',
             )
-        if self.header is not True and not self.columns:
+        if self.header == "skip" and not self.columns:
             raise InvalidOption("columns", "are missing", remedy="name the columns, or set header = true")
         if len(set(self.columns)) < len(self.columns):
             raise InvalidOption("columns", "contain a name twice", remedy="give each column its own name")
@@ -187,9 +196,39 @@ def find_common_width(widths: Iterable[int]) -> tuple[int, int]:
     return (top[0][1], top[0][0]) if top else (0, 0)
 
 
+def has_surplus_values(row: Sequence[str], width: int) -> bool:
+    """Check whether a row has more than whitespace beyond the last column."""
+    return bool("".join(row[width:]).strip())
+
+
+def judge_first_row(row: Sequence[str]) -> tuple[bool, str]:
+    """Decide whether the first record is a header. Also returns a warning if there is any doubt.
+
+    Later rows play no part, so that the decision stays the same while a file grows.
+    """
+    if not row or not _VALUE.fullmatch(row[0]):
+        return True, ""
+    numbers = [int(text) for text in row if text.isdecimal() and len(text) < 5]
+    counts_up = len(numbers) > 1 and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
+    if counts_up and len(numbers) == sum(1 for text in row if _VALUE.fullmatch(text)):  # years, or 0, 1, 2 from pandas
+        return (
+            True,
+            f"the first line begins with {row[0]}, but is read as the header; if it is data, set header = false",
+        )
+    return False, f"the first line begins with {row[0]}, so it is read as data; if it is the header, set header = true"
+
+
+def has_row_names(lines: Sequence[str], header: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
+    """Recognise a table from R's `write.table`: each row begins with a quoted name that has no column."""
+    is_quoted = len(lines) > 1 and lines[0].startswith('"') and lines[1].startswith('"')
+    if not (is_quoted and len(header) > 1 and all(header) and rows):
+        return False
+    return len(rows[0]) == len(header) + 1 and has_surplus_values(rows[0], len(header))
+
+
 def check_header(width: int, rows: Sequence[Sequence[str]], line: int, name: str) -> None:
     """Raise Permanent if the header has fewer columns than most rows below it. `line`: its number in the file."""
-    widths = [len(row) if any(row[width:]) else min(len(row), width) for row in rows if row]
+    widths = [len(row) if has_surplus_values(row, width) else min(len(row), width) for row in rows if row]
     count, common = find_common_width(widths)
     if width < common and 2 * count > len(widths):
         above = line + next(index for index, row in enumerate(rows) if len(row) == common)

@@ -47,6 +47,7 @@ MAX_REPARSED_CHARS = 1 << 32
 """A reader gives up once stray quotes have made it parse more than this many characters again."""
 EXTRA_FIELD = "_extra"
 """The field in which a dead letter keeps the values beyond the last column."""
+ROW_NAME = "row_name"
 MAX_SAMPLE_CHARS = 1 << 20
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _PARSE_ERRORS = {
@@ -73,6 +74,7 @@ class CsvReader(BlockReader):
         self._header, self.columns = self._read_header()
         self._parse_rows(options.skip_below_header)
         sample = self._peek_rows()
+        self._check_width(sample)
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
         self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
@@ -154,7 +156,7 @@ class CsvReader(BlockReader):
 
         block = self._cut_regular_records(block)
         table = parse_texts(block, self._encoding, self.columns, self._dialect.delimiter, self.options.quotechar)
-        if table is None or (len(self._header) > 1 and has_row(table, self._header)):
+        if table is None or (len(self._header) == len(self.columns) > 1 and has_row(table, self._header)):
             return ReadResult()
         result = self._build_block_result(table, len(block))
         casts = [(index, cast, parse_type(cast.kind)) for index, cast in self._casts]
@@ -176,6 +178,7 @@ class CsvReader(BlockReader):
         head_text = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n").decode(self._encoding, "replace")
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
         self._dialect = csv_dialect.sniff_dialect(lines, self.options)
+        self._first_lines = lines[self._dialect.skip :][:2]
         self._start_parsing_at_offset(itertools.chain([first[bom_length:]], source), bom_length)
         self._text.skip_lines(self._dialect.skip, ())
         self._reset_parser()
@@ -192,16 +195,16 @@ class CsvReader(BlockReader):
     def _read_header(self) -> tuple[list[str], list[str]]:
         """Return the first record if it is a header, and the names of the columns."""
         options = self.options
-        if not options.header:
+        if not options.header and options.columns:
             return [], list(options.columns)
-        rows: list[list[str]] = [[]]
-        self._line = self._dialect.skip
-        while rows and (not rows[0] or self._is_comment(rows[0][0])):
-            rows, error = self._parse_rows(1)
-            self._line += 1
-        if error:
-            raise Permanent(f"{self._name}: the header is not CSV: {error}", code="source-damaged")
-        header = self._clean_rows(rows)[0] if rows else []
+        header, is_header = self._read_first_row(), bool(options.header)
+        if options.header == "auto":
+            is_header, doubt = csv_dialect.judge_first_row(header)
+            self.warnings = [f"{self._name}: {doubt}"] if doubt else []
+        if not is_header:
+            self._text.rewind()
+            self._reset_parser()
+            return [], [f"column_{index}" for index in range(1, len(header) + 1)]
         if options.header == "skip":
             if len(header) not in (0, len(options.columns)):
                 raise Permanent(
@@ -214,7 +217,30 @@ class CsvReader(BlockReader):
         if any(map(_UNDECODED.search, columns)):
             problem = f"{self._name}: the header is not {self._encoding} text; set the option encoding"
             raise Permanent(problem, code="encoding")
-        return header, _number_repeated_names(columns)
+        return header, number_repeated_names(columns)
+
+    def _read_first_row(self) -> list[str]:
+        """Read the first record that is neither blank nor a comment."""
+        rows: list[list[str]] = [[]]
+        self._line = self._dialect.skip
+        while rows and (not rows[0] or self._is_comment(rows[0][0])):
+            rows, error = self._parse_rows(1)
+            self._line += 1
+        if error:
+            raise Permanent(f"{self._name}: the header is not CSV: {error}", code="source-damaged")
+        return self._clean_rows(rows)[0] if rows else []
+
+    def _check_width(self, sample: Sequence[Sequence[str]]) -> None:
+        """Add a column for R's row names. Raises Permanent if the header is too short for another reason."""
+        if not self.options.columns and csv_dialect.has_row_names(self._first_lines, self._header, sample):
+            self.columns = number_repeated_names([*self.columns, ROW_NAME])[-1:] + self.columns
+            problem = f"the rows have one field more than the header, so the first is read as {self.columns[0]}"
+            self.warnings = [
+                *self.warnings,
+                f"{self._name}: {problem}; if that is wrong, set header = false and skip_lines",
+            ]
+        if self._header:
+            csv_dialect.check_header(len(self.columns), sample, self._line, self._name)
 
     def _peek_rows(self) -> list[list[str]]:
         """Peek at the first rows without consuming them."""
@@ -229,10 +255,7 @@ class CsvReader(BlockReader):
                     break
         self._text.rewind()
         self._reset_parser()
-        rows = self._clean_rows(rows)
-        if self.options.header:
-            csv_dialect.check_header(len(self.columns), rows, self._line, self._name)
-        return rows
+        return self._clean_rows(rows)
 
     def _get_column_values(self, field: str, sample: Sequence[Sequence[str]]) -> list[str]:
         """Return the values of a column in the sample. Raises Permanent if there is no such column."""
@@ -356,7 +379,7 @@ class CsvReader(BlockReader):
             return None
         if len(row) == width or not row:
             return row
-        if len(row) > width and not any(row[width:]):
+        if len(row) > width and not csv_dialect.has_surplus_values(row, width):
             return row[:width]  # a delimiter at the end of each line
         if len(row) < width and self.options.null_padding:
             return row + [None] * (width - len(row))
@@ -400,7 +423,7 @@ class CsvReader(BlockReader):
         chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}", code))
 
 
-def _number_repeated_names(names: Sequence[str]) -> list[str]:
+def number_repeated_names(names: Sequence[str]) -> list[str]:
     """Make the names of a header unique, as DuckDB does: x, x, x become x, x_1, x_2."""
     taken, counts, columns = set(names), collections.Counter[str](), dict[str, None]()
     for name in names:

@@ -37,7 +37,8 @@ _MAGIC_BYTES = {
     b"PAR1": 'a Parquet file; use plugin = "parquet"',
     b"SQLite format 3\0": 'an SQLite database; use plugin = "sql"',
     b"%PDF": "a PDF document",
-    b"\xd0\xcf\x11\xe0": "an old Excel or Word file; save it as CSV",
+    b"\xd0\xcf\x11\xe0": 'an old Excel or Word file; for a workbook, use plugin = "excel"',
+    b"Obj\x01": 'an Avro file; use plugin = "avro"',
     b"\x89PNG": "an image",
     b"\xff\xd8\xff": "an image",
     b"\x7fELF": "a program",
@@ -50,7 +51,8 @@ def open_text(
     """Open a text file, and check its format. Returns the stream, its encoding, and the head that was read from it."""
     stream = exit_stack.enter_context(input_file.open())
     if not input_file.is_plain:
-        stream, encoding = ensure_utf8_stream(stream, encoding)
+        with translate_read_errors(input_file.name):
+            stream, encoding = ensure_utf8_stream(stream, encoding)
         exit_stack.callback(stream.close)
     head = read_bytes(stream, input_file.name, size=head_bytes)
     check_file_format(head.removeprefix(BOM), input_file.name, format_name)
@@ -369,8 +371,10 @@ def _preserves_length(encoding: str) -> bool:
 def check_file_format(head: bytes, file_name: str, wanted_format: str) -> None:
     """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted_format`."""
     actual = next((what for mark, what in _MAGIC_BYTES.items() if head.startswith(mark)), None)
+    if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
+        actual = 'a tar archive; set compression = "tar"'
     if actual is None and _HTML_START.match(head):
-        actual = "a web page or XML; perhaps the address asks for a login now"
+        actual = 'a web page or XML; perhaps the address asks for a login now; for XML, use plugin = "xml"'
     if actual is None and wanted_format != "JSON" and _JSON_ARRAY_START.match(head):
         actual = 'a JSON array; use plugin = "json"'
     if actual is None and wanted_format == "CSV" and _JSON_OBJECT_START.match(head):

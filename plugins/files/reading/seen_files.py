@@ -86,7 +86,7 @@ def _list_earlier_names(name: str) -> Iterator[tuple[str, bool]]:
     A log may also be copied and then truncated.
     """
     yield name, False
-    compression_suffix = next(filter(name.endswith, (".gz", ".bz2", ".xz")), "")
+    compression_suffix = next(filter(name.endswith, (".gz", ".bz2", ".xz", ".zst")), "")
     plain = name.removesuffix(compression_suffix)
     if compression_suffix:
         yield plain, False

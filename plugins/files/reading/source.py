@@ -64,7 +64,7 @@ from plugins.files.reading.shards import (
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_location
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
-from plugins.files.stores.compression import Compression, detect_codec, detect_codec_by_suffix
+from plugins.files.stores.compression import ARCHIVES, Compression, detect_codec, detect_codec_by_suffix
 from plugins.files.stores.inputs import (
     InputFile,
     InputOptions,
@@ -128,7 +128,7 @@ class FileOptions(PluginOptions, kw_only=True):
     compression: Annotated[
         Compression, about("`auto` decides by the suffix, otherwise by the first bytes.", "gzip")
     ] = "auto"
-    member: Annotated[str, about("The members of a zip archive to read.", "*.csv")] = ""
+    member: Annotated[str, about("The members of a zip or tar archive to read.", "*.csv")] = ""
     file_field: Annotated[
         str, about("A field for the name of the file, without the fixed folders in `path`.", "file")
     ] = ""
@@ -163,8 +163,10 @@ class FileOptions(PluginOptions, kw_only=True):
         if self.headers and not self.path.startswith(("http://", "https://")):
             yield report_ignored("headers", "unless path is an http or https URL")
         yield from find_ignored_access(self)
-        if self.member and not self._may_be_zip():
-            yield report_ignored("member", "unless the file is a zip archive", 'set compression = "zip"')
+        if self.member and not self._may_be_archive():
+            yield report_ignored(
+                "member", "unless the file is a zip or tar archive", 'set compression = "zip" or "tar"'
+            )
         for name in self.formats.keys() - {usage.field} - self._list_parsed_fields():
             yield report_ignored(
                 "formats",
@@ -172,12 +174,11 @@ class FileOptions(PluginOptions, kw_only=True):
                 "convert the field with types and formats in the transform fields",
             )
 
-    def _may_be_zip(self) -> bool:
+    def _may_be_archive(self) -> bool:
         if self.compression != "auto":
-            return self.compression == "zip"
+            return self.compression in ARCHIVES
         name = self.path.partition("?")[0] if self.path.startswith("http") else self.path
-        suffix = name.rpartition(".")[2]
-        return suffix.lower() == "zip" or is_pattern(suffix)
+        return detect_codec_by_suffix(name) in ARCHIVES or is_pattern(name.rpartition(".")[2])
 
     def _list_parsed_fields(self) -> set[str]:
         """Return the fields that the source itself converts to dates or numbers."""
@@ -220,6 +221,8 @@ class SegmentReader:
     schema = Schema()
     """The fields of the records, as far as they are known. Batches carry it."""
     position = 0
+    warnings: Sequence[str] = ()
+    """What the user must know about how the file is read."""
     _end: int | None
     """Where the segment ends, if positions count records."""
     _mean_record_bytes = 200.0
@@ -323,7 +326,7 @@ class PartitionReader(SegmentReader):
         else:
             self._reader = open_reader(make_filter)
             self.selection = self._reader.selection
-        self.position = self._reader.position
+        self.position, self.warnings = self._reader.position, self._reader.warnings
 
     def close(self) -> None:
         self._reader.close()
@@ -379,6 +382,8 @@ class FileSource(Source[FileOptionsT]):
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
     has_types = False
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
+    reads_in_thread = False
+    """Whether even a local file may block a reader for long."""
 
     def __init__(self) -> None:
         self._exit_stack = contextlib.ExitStack()
@@ -416,7 +421,7 @@ class FileSource(Source[FileOptionsT]):
         self._sample_records()  # it raises the errors that the sample ignores
         inputs = list_inputs(self._location, self._input_options)
         self._column_flags = self._flag_partition_columns(inputs)
-        return self._infer_schema([self._pin_whole_file(input_file) for input_file in _spread_evenly(inputs)])
+        return self._infer_schema([self._pin_whole_file(input_file) for input_file in spread_evenly(inputs)])
 
     def _sample_records(self) -> list[Record]:
         """Return the first records of the first file that has any."""
@@ -444,6 +449,8 @@ class FileSource(Source[FileOptionsT]):
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             with contextlib.closing(reader):
                 await self._call_blocking(functools.partial(reader.prepare_output, context, legacy=self.context.legacy))
+                for warning in reader.warnings:
+                    self.context.warn(warning)
                 reader.schema, first = self._add_file_field(reader.schema), position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     end = [number, reader.position] if is_bundle else reader.position
@@ -467,7 +474,9 @@ class FileSource(Source[FileOptionsT]):
 
     async def _call_blocking(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function that reads. For remote files it runs in a thread, because it blocks."""
-        return await asyncio.to_thread(function, *arguments) if is_url(self.options.path) else function(*arguments)
+        if self.reads_in_thread or is_url(self.options.path):
+            return await asyncio.to_thread(function, *arguments)
+        return function(*arguments)
 
     def _open_segment(
         self, segment: Segment, make_filter: FilterFactory | None, field: str, flags: str
@@ -540,7 +549,7 @@ class FileSource(Source[FileOptionsT]):
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         """Infer the types from a sample that is spread over the segments, and from all their partition folders."""
-        sampled, declared = _spread_evenly(segments), dict[str, Field]()
+        sampled, declared = spread_evenly(segments), dict[str, Field]()
         columns = collections.defaultdict[str, list[Any]](list)
         for segment in sampled:
             with contextlib.suppress(Permanent):  # the shard of that file reports it
@@ -731,7 +740,7 @@ class FileSource(Source[FileOptionsT]):
         return build_file_changed_error(f"path {self.options.path!r}", change)
 
 
-def _spread_evenly(files: Sequence[Result]) -> Sequence[Result]:
+def spread_evenly(files: Sequence[Result]) -> Sequence[Result]:
     """Choose the files to sample, including the first and the last."""
     if len(files) <= SCHEMA_SAMPLE_FILES:
         return files

@@ -1,4 +1,4 @@
-"""Finds the input files that a path names: plain files, compressed files and members of zip archives.
+"""Finds the input files that a path names: plain files, compressed files and members of archives.
 
 An `InputFile` is one stream of records. They are ordered by name. Its `version_id` identifies it in shard keys. For a
 compressed file that covers size and checksum too, because record numbers are meaningless after its content changes. A
@@ -10,14 +10,17 @@ import contextlib
 import difflib
 import errno
 import fnmatch
+import functools
 import gzip
 import hashlib
 import itertools
 import lzma
 import os
+import re
+import tarfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePosixPath
 from typing import IO, Any, Protocol
@@ -29,11 +32,21 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
 from plugins.files.stores.charset import detect_wide_encoding
-from plugins.files.stores.compression import Compression, detect_codec
+from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
+from plugins.files.stores.tar import Member, list_tar_members, open_tar_member
+from plugins.files.stores.zstd import open_zstd_reader
 
-CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
+CORRUPTION_ERRORS = (
+    EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, tarfile.TarError, NotImplementedError,
+)  # fmt: skip
 """What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
-_DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open}
+_DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {
+    "gzip": gzip.open,
+    "bz2": bz2.open,
+    "xz": lzma.open,
+    "zstd": open_zstd_reader,
+}
+_HIDDEN_MEMBER = re.compile(r"^__MACOSX/|(?:^|/)\.(?!\.?/)")
 MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
 
@@ -137,9 +150,10 @@ class LocalFiles(FileLocation):
 
 
 class InputFile(msgspec.Struct, frozen=True):
-    """One stream of records. `size`: in bytes; for a zip member, the uncompressed size.
+    """One stream of records. `size`: in bytes; for a member of an archive, the uncompressed size.
 
-    `is_plain`: positions are byte offsets. In all other files they are numbers of records.
+    `is_plain`: positions are byte offsets. In all other files they are numbers of records. `offset`: where a
+    member of a tar archive begins. `archive_id`: identifies the content of that archive, if it is compressed.
     """
 
     file: StoredFile
@@ -148,6 +162,8 @@ class InputFile(msgspec.Struct, frozen=True):
     member: str | None = None
     checksum: int = 0
     is_plain: bool = False
+    offset: int = 0
+    archive_id: bytes | None = None
 
     @property
     def name(self) -> str:
@@ -179,11 +195,17 @@ class InputFile(msgspec.Struct, frozen=True):
     def open(self) -> Iterator[IO[bytes]]:
         """Open the decompressed bytes. Raises CollectError, also for the read errors within the block."""
         with translate_read_errors(self.name), contextlib.ExitStack() as exit_stack:
-            stream = exit_stack.enter_context(self.file.open())
+            if self.codec == "tar":
+                open_archive = functools.partial(_open_tar, self.file)
+                stream = exit_stack.enter_context(
+                    open_tar_member(self.archive_id, open_archive, self.offset, self.size)
+                )
+            else:
+                stream = exit_stack.enter_context(self.file.open())
             if self.codec == "zip":
                 stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(zipfile.ZipFile(stream))))
-            elif self.codec in _DECOMPRESSORS:
-                stream = exit_stack.enter_context(_DECOMPRESSORS[self.codec](stream))
+            if (codec := self.codec if self.member is None else _split_codec(self.member)[1]) in _DECOMPRESSORS:
+                stream = exit_stack.enter_context(_DECOMPRESSORS[codec](stream))
             yield stream
 
     def _open_member(self, archive: zipfile.ZipFile) -> IO[bytes]:
@@ -195,6 +217,22 @@ class InputFile(msgspec.Struct, frozen=True):
             raise translate_read_error(self.name, error) from error
 
 
+@contextlib.contextmanager
+def _open_tar(file: StoredFile) -> Iterator[IO[bytes]]:
+    with file.open() as stream:
+        codec = "xz" if file.name.lower().endswith(".lzma") else detect_codec_by_content(stream.read(16))
+        stream.seek(0)
+        with _DECOMPRESSORS.get(codec, contextlib.nullcontext)(stream) as content:
+            yield content
+
+
+def _split_codec(member: str) -> tuple[str, Compression]:
+    """Split the name of a member, which may itself be compressed: `a.CSV.gz` gives ("a.csv", "gzip")."""
+    stem, dot, suffix = member.lower().rpartition(".")
+    codec = SUFFIXES.get(dot + suffix, "none")
+    return (stem, codec) if codec in _DECOMPRESSORS else (member.lower(), "none")
+
+
 def hash_text(text: str) -> str:
     return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), digest_size=5).hexdigest()
 
@@ -202,7 +240,7 @@ def hash_text(text: str) -> str:
 class InputOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options that turn a stored file into input files.
 
-    `member`: a pattern for the members of zip archives. `suffixes`: the suffixes of the source's own format, to choose
+    `member`: a pattern for the members of archives. `suffixes`: the suffixes of the source's own format, to choose
     among several members. `encoding`: the text encoding; "" for binary formats.
     """
 
@@ -221,20 +259,29 @@ def list_inputs(location: FileLocation, options: InputOptions) -> list[InputFile
             per_file = list(pool.map(inspect_file, files, itertools.repeat(options)))
     else:
         per_file = [inspect_file(file, options) for file in files]
-    return sorted(itertools.chain.from_iterable(per_file), key=lambda input_file: input_file.name)
+    return sorted(itertools.chain.from_iterable(per_file), key=_get_reading_order)
+
+
+def _get_reading_order(input_file: InputFile) -> tuple[str, int]:
+    """Order by name. The members of a tar archive keep their order, because going back in it is slow."""
+    return input_file.file.name if input_file.codec == "tar" else input_file.name, input_file.offset
 
 
 def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
     with translate_read_errors(file.name):
         first = file.head or _read_range(file, 0, 16)
+        codec = options.compression
         try:
-            codec = detect_codec(file.name, first) if options.compression == "auto" else options.compression
+            if codec == "auto":
+                codec = detect_codec(file.name, first, is_workbook=".xlsx" in options.suffixes)
         except InvalidOption as error:
             raise Permanent(f"{file.name}: {error.message}; {error.remedy}", code="compression") from None
-        if codec == "zip":
-            with file.open() as stream, zipfile.ZipFile(stream) as archive:
-                members = _choose_zip_members(archive.infolist(), options, file.name)
-            return [InputFile(file, codec, member.file_size, member.filename, member.CRC) for member in members]
+        if codec in ARCHIVES:
+            members, archive_id = list_members(file, codec)
+            return [
+                InputFile(file, codec, size, name, checksum, offset=offset, archive_id=archive_id)
+                for name, size, checksum, offset in _choose_members(members, options, file.name)
+            ]
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
         )
@@ -243,34 +290,50 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
     return [InputFile(file, codec, file.size, checksum=zlib.crc32(tail), is_plain=plain)]
 
 
+def list_members(file: StoredFile, codec: Compression) -> tuple[list[Member], bytes | None]:
+    """List the files of an archive, except hidden ones. Also returns the `archive_id` of its input files."""
+    archive_id = None
+    if codec == "zip":
+        with file.open() as stream, zipfile.ZipFile(stream) as archive:
+            entries = [entry for entry in archive.infolist() if not entry.is_dir()]
+        members = [Member(entry.filename, entry.file_size, entry.CRC) for entry in entries]
+    else:
+        with file.open() as stream:
+            head, size = stream.read(4096), stream.seek(0, os.SEEK_END)
+            stream.seek(max(size - 64, 0))
+            identity = repr((file.name, size, file.version, file.modified_at, file.inode, head, stream.read(64)))
+        key = hashlib.blake2b(identity.encode()).digest()
+        members = list_tar_members(key, functools.partial(_open_tar, file))
+        archive_id = None if head[257:262] == b"ustar" else key
+    return [member for member in members if not _HIDDEN_MEMBER.search(member.name)], archive_id
+
+
 def _read_range(file: StoredFile, start: int, count: int) -> bytes:
     with file.open() as stream:
         stream.seek(start)
         return stream.read(count)
 
 
-def _choose_zip_members(members: Sequence[zipfile.ZipInfo], options: InputOptions, name: str) -> list[zipfile.ZipInfo]:
+def _choose_members(members: list[Member], options: InputOptions, name: str) -> list[Member]:
     """Choose the members to read. Raises Permanent if it is not clear which."""
-    candidates = [
-        member
-        for member in members
-        if not (member.is_dir() or member.filename.startswith("__MACOSX/") or "/." in f"/{member.filename}")
-    ]
-    names = [member.filename for member in candidates]
+    names = ", ".join(member.name for member in members[:10])
     if options.member:
-        if matching := [member for member in candidates if fnmatch.fnmatchcase(member.filename, options.member)]:
-            return matching
+        pattern = options.member.removeprefix("./")
+        chosen = [member for member in members if fnmatch.fnmatchcase(member.name.removeprefix("./"), pattern)]
+        if not chosen:
+            raise Permanent(f"{name}: no member matches {options.member!r}; it has {names}", code="source-missing")
+    else:
+        chosen = [member for member in members if _split_codec(member.name)[0].endswith(options.suffixes)]
+    if not chosen and len({PurePosixPath(member.name).suffix for member in members}) > 1:
         raise Permanent(
-            f"{name}: no member matches {options.member!r}; it has {', '.join(names[:10])}", code="source-missing"
-        )
-    by_suffix = [member for member in candidates if member.filename.lower().endswith(options.suffixes)]
-    if not by_suffix and len({PurePosixPath(member_name).suffix for member_name in names}) > 1:
-        raise Permanent(
-            f"{name}: it is not clear which members are meant; it has {', '.join(names[:10])}; name them in the "
+            f"{name}: it is not clear which members are meant; it has {names}; name them in the "
             'option member, for example member = "*.dat"',
             code="members",
         )
-    return by_suffix or candidates
+    if link := next((member.name for member in chosen or members if member.offset < 0), None):
+        problem = f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member"
+        raise Permanent(problem, code="members")
+    return chosen or members
 
 
 _name_cache: dict[tuple[str, InputOptions], dict[str, str]] = {}

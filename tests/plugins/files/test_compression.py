@@ -23,7 +23,6 @@ from tests.plugins.sample_data import collect_run
 
 TEXT = b"a,b\n1,x\n2,y\n"
 ROWS = [{"a": "1", "b": "x"}, {"a": "2", "b": "y"}]
-ZSTANDARD = b"\x28\xb5\x2f\xfd" + TEXT
 LZ4 = b"\x04\x22\x4d\x18" + TEXT
 ZIP = b"PK\x03\x04" + TEXT
 
@@ -61,8 +60,8 @@ async def test_text_that_begins_like_a_compressed_file_is_text(tmp_path: Path, t
 @pytest.mark.parametrize(
     ("path", "name", "content", "message"),
     [
-        ("x.csv", "x.csv", ZSTANDARD, "Zstandard"),
-        ("*", "x.csv.zst", TEXT, "Zstandard"),
+        ("x.csv", "x.csv", LZ4, "LZ4"),
+        ("*", "x.csv.lz4", TEXT, "LZ4"),
         ("x", "x", LZ4, "LZ4"),
         ("x.xlsx", "x.xlsx", ZIP, 'set compression = "zip"'),
     ],
@@ -77,8 +76,8 @@ async def test_a_run_fails_on_unsupported_compression(
 
 
 async def test_compression_none_overrides_the_file_extension(tmp_path: Path) -> None:
-    (tmp_path / "x.zst").write_bytes(TEXT)
-    _, records, _ = await collect_run(CsvSource, CsvOptions(path="x.zst", compression="none"), tmp_path)
+    (tmp_path / "x.lz4").write_bytes(TEXT)
+    _, records, _ = await collect_run(CsvSource, CsvOptions(path="x.lz4", compression="none"), tmp_path)
     assert records == ROWS
 
 
@@ -102,32 +101,32 @@ def list_submit_problems(folder: Path, source: dict[str, Any]) -> list[ProblemIt
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("x.csv.zst", "is packed with Zstandard, which is not supported"),
-        ("*.zst", "is packed with Zstandard, which is not supported"),
+        ("x.csv.lz4", "is packed with LZ4, which is not supported"),
+        ("*.lz4", "is packed with LZ4, which is not supported"),
         ("lake:there.LZ4", "is packed with LZ4, which is not supported"),
-        ("x.tar.gz", "is packed with tar, which is not supported"),
-        ("hidden", "is packed with Zstandard, which is not supported"),
-        ("hid*", "hidden is packed with Zstandard, which is not supported"),
+        ("x.tar.7z", "is packed with 7-Zip, which is not supported"),
+        ("hidden", "is packed with LZ4, which is not supported"),
+        ("hid*", "hidden is packed with LZ4, which is not supported"),
     ],
 )
 def test_a_submit_reports_unsupported_compression(tmp_path: Path, plugin: str, path: str, message: str) -> None:
-    for name in ("x.csv.zst", "x.tar.gz", "hidden"):
-        (tmp_path / name).write_bytes(ZSTANDARD)
+    for name in ("x.csv.lz4", "x.tar.7z", "hidden"):
+        (tmp_path / name).write_bytes(LZ4)
     (problem,) = list_submit_problems(tmp_path, {"plugin": plugin, "path": path})
     assert (problem.pointer, problem.value, problem.message) == ("/source/path", path, message)
-    assert problem.allowed == "plain text, .gz, .bz2, .xz, .lzma, .zip"
+    assert problem.allowed == "plain text, .gz, .bz2, .xz, .lzma, .zst, .zip, .tar"
     assert problem.remedy is not None
     assert "gzip" in problem.remedy
 
 
 def test_a_submit_accepts_supported_or_disabled_compression(tmp_path: Path) -> None:
     (tmp_path / "x.gz").write_bytes(gzip.compress(TEXT))
-    (tmp_path / "x.zst").write_bytes(TEXT)
+    (tmp_path / "x.lz4").write_bytes(TEXT)
     outside = tmp_path / "outside"
-    outside.write_bytes(ZSTANDARD)
+    outside.write_bytes(LZ4)
     inner = tmp_path / "inner"
     inner.mkdir()
     (inner / "link").symlink_to(outside)
     assert list_submit_problems(tmp_path, {"plugin": "csv", "path": "x.gz"}) == []
-    assert list_submit_problems(tmp_path, {"plugin": "csv", "path": "x.zst", "compression": "none"}) == []
+    assert list_submit_problems(tmp_path, {"plugin": "csv", "path": "x.lz4", "compression": "none"}) == []
     assert list_submit_problems(inner, {"plugin": "csv", "path": "link"}) == []  # nothing is told of files elsewhere

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from collect_node.plugin import Dropped, Permanent, Range, Since
+from collect_node.plugin import CollectContext, Dropped, Permanent, Range, Since
+from collect_node.plugin.testing import FolderRoots, check_source, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.option_decoding import decode_options
 from tests.plugins.sample_data import collect_drops, collect_run, make_request
@@ -208,3 +210,29 @@ async def test_a_header_of_very_many_columns_is_read_at_once(tmp_path: Path) -> 
     names = ",".join(f"c{number}" for number in range(300_000))
     records, _ = await read_csv(tmp_path, f"{names}\n{names}x\n".encode())
     assert len(records[0]) == 300_000
+
+
+@pytest.mark.parametrize(
+    ("text", "expected", "warning"),
+    [
+        ("0.5,a\n0.5,a\n", [{"column_1": "0.5", "column_2": "a"}] * 2, "read as data"),
+        ("\n2024-01-31,a\n", [{"column_1": "2024-01-31", "column_2": "a"}], "read as data"),
+        ("2023,2024\n5,6\n", [{"2023": "5", "2024": "6"}], "read as the header"),
+        ("land,2023\nNO,6\n", [{"land": "NO", "2023": "6"}], ""),
+        ('"x";"x"\n"r1";1;2\n', [{"row_name": "r1", "x": "1", "x_1": "2"}], "one field more"),
+        ('a,b\n1,2,"\n"\n3,4, \n', [{"a": "1", "b": "2"}, {"a": "3", "b": "4"}], ""),
+    ],
+)
+@pytest.mark.parametrize("name", ["x.csv", "x.csv.gz"])
+async def test_a_doubtful_header_is_reported(
+    tmp_path: Path, name: str, text: str, expected: list[Any], warning: str
+) -> None:
+    (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith(".gz") else text.encode())
+    options, roots = CsvSource.Options(path=name), FolderRoots(tmp_path)
+    await check_source(CsvSource, options, roots=roots, expected=expected)
+    source, warnings, request = CsvSource(), list[str](), make_request()
+    await source.initialize(replace(make_context(options, roots=roots), warn=warnings.append))
+    for plan in await source.plan(request):
+        assert [batch async for batch in source.collect(CollectContext(request=request, shard=plan))]
+    await source.shutdown()
+    assert [warning in line for line in warnings] == [True] * bool(warning)

@@ -246,7 +246,6 @@ async def test_columns_for_a_header_are_as_many_as_it_has(tmp_path: Path) -> Non
         {"delimiter": "\n"},
         {"delimiter": ",", "quotechar": ","},
         {"escape": "ab"},
-        {"header": False},
         {"columns": ["a"]},
         {"header": False, "columns": ["a", "a"]},
         {"header": "skip"},

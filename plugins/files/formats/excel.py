@@ -1,0 +1,326 @@
+"""Workbooks of Excel and LibreOffice as a source. Each sheet is a stream. Positions count the rows below the header.
+
+`excel_process` parses a workbook into a temporary file. The reader goes through that file twice: first to find the
+columns and their types from all cells, then to yield the records.
+"""
+
+import asyncio
+import collections
+import contextlib
+import datetime as dt
+import functools
+import itertools
+import pickle
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import IO, Annotated, Any
+
+from msgspec.structs import asdict, replace
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Field,
+    Permanent,
+    Schema,
+    ShardPlan,
+    Stream,
+    Type,
+    about,
+    types,
+)
+from collect_node.plugin.options import InvalidOption, require_package
+from collect_node.plugin.tree import is_pattern
+from collect_node.plugin.values import to_json_value
+from collect_node.plurals import format_count
+from plugins.files.formats import excel_process
+from plugins.files.formats.csv_reader import number_repeated_names
+from plugins.files.formats.json_types import TypedJsonOptions
+from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
+from plugins.files.reading.shards import Segment
+from plugins.files.reading.source import FileOptions, FilterFactory, spread_evenly
+from plugins.files.stores.compression import detect_codec
+from plugins.files.stores.inputs import InputFile, list_inputs
+
+PARSE_TIMEOUT = 900.0
+"""Seconds. A sheet of the largest size that fits into memory takes about a minute."""
+MAX_EXACT_INTEGER = 2**53
+_PLAIN_KINDS = ("boolean", "int64", "float64", "null")
+_CELL_TYPES: dict[type, Type] = {
+    bool: types.BOOLEAN, int: types.INT64, float: types.FLOAT64, str: types.TEXT, dt.date: Type("date"),
+    dt.datetime: Type("datetime"), dt.time: Type("time"), dt.timedelta: Type("duration"),
+}  # fmt: skip
+
+
+class ExcelOptions(TypedJsonOptions, kw_only=True):
+    sheet: Annotated[
+        str,
+        about(
+            'The name of a sheet. With wildcards, each matching sheet is a stream. `""`: the only sheet with cells.',
+            "Orders",
+        ),
+    ] = "*"
+    header_row: Annotated[
+        int | dict[str, int] | None,
+        about(
+            "The number of the row that names the columns, or a table of numbers by sheet. `0`: there is no header. "
+            "By default the first row with a value.",
+            3,
+        ),
+    ] = None
+    skip_footer: Annotated[int, about("Rows with values at the end of a sheet, such as a sum.", 1, ge=0)] = 0
+    null: Annotated[list[str], about("Texts and error values that mean null.", ["#N/A", "-"])] = []
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require_package("path", "python_calamine", "excel")
+        rows = self.header_row.values() if isinstance(self.header_row, dict) else [self.header_row or 0]
+        if any(row < 0 for row in rows):
+            raise InvalidOption("header_row", "is negative", allowed="the number of a row, or 0 for no header")
+
+
+class _StreamOptions(ExcelOptions, kw_only=True):
+    """The options for one of several streams. A workbook may lack its sheet."""
+
+
+@contextlib.contextmanager
+def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[IO[bytes]]:
+    """Run `excel_process`, and yield the file with its messages. Raises CollectError."""
+    with tempfile.TemporaryFile() as workbook, tempfile.TemporaryFile() as output:
+        with input_file.open() as stream:
+            while block := stream.read(1 << 20):
+                if workbook.write(block) and workbook.tell() > excel_process.MAX_UNPACKED_BYTES:
+                    raise _build_workbook_error(input_file.name, excel_process.TOO_LARGE)
+        workbook.seek(0)
+        command = [sys.executable, "-P", excel_process.__file__, action, sheet]
+        try:
+            subprocess.run(  # noqa: S603 -- our own program
+                command, stdin=workbook, stdout=output, stderr=subprocess.DEVNULL, timeout=PARSE_TIMEOUT, check=True
+            )
+        except subprocess.SubprocessError:
+            raise _build_workbook_error(input_file.name, f"it is damaged, or {excel_process.TOO_LARGE}") from None
+        yield output
+
+
+def read_messages(output: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
+    """Yield the messages of `excel_process`. Several readers can share the file. Raises Permanent."""
+    offset, end = 0, output.seek(0, 2)
+    while output.seek(offset) < end:
+        kind, content = pickle.load(output)  # noqa: S301 -- our own process wrote it
+        if kind == "error":
+            raise _build_workbook_error(name, content)
+        offset = output.tell()
+        yield kind, content
+
+
+def _build_workbook_error(name: str, reason: str) -> Permanent:
+    return Permanent(
+        f"{name}: this workbook cannot be read ({reason}); check that it opens in Excel without a password, or leave "
+        "it out of path",
+        code="source-damaged",
+    )
+
+
+def list_sheets(input_file: InputFile, pattern: str) -> list[str]:
+    with parse_workbook(input_file, "names", pattern) as output:
+        return [content for kind, content in read_messages(output, input_file.name) if kind == "sheet"]
+
+
+def merge_types(first: Type, second: Type) -> Type:
+    """Return the type of a column with cells of both types. Text holds any cell."""
+    if {first, second} == {types.INT64, types.FLOAT64}:
+        return types.FLOAT64
+    return types.widen_type(first, second) or types.TEXT
+
+
+class ExcelReader(SequenceReader):
+    """Reads the selected sheets of one workbook, one after the other."""
+
+    options: ExcelOptions
+    warnings: list[str]
+
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        sheet = self.options.sheet
+        self._output = self._exit_stack.enter_context(parse_workbook(self._input_file, "rows", sheet or "*"))
+        self._nulls = {"", excel_process.NO_RESULT, *self.options.null}
+        self._columns: dict[str, dict[int, str]] = {}
+        """Sheet -> index -> name, for the columns that have a name or a value."""
+        self._row_counts: dict[str, int] = {}
+        self._types: dict[str, Type] = {}
+        self.warnings = []
+        for name, rows in self._read_sheets():
+            self._scan_sheet(name, rows)
+        if (not sheet and len(self._columns) > 1) or not (
+            self._columns or is_pattern(sheet or "*") or isinstance(self.options, _StreamOptions)
+        ):
+            problem = f"there is no sheet {sheet!r}" if sheet else "it has several sheets"
+            names = ", ".join(list_sheets(self._input_file, "*"))
+            remedy = "choose one with the option sheet, or with --table in `collect copy`"
+            raise Permanent(f"{self._name}: {problem}; {remedy}: {names}", code="sheet")
+        super()._open_segment(segment, make_filter)
+        own = {name: Field(name, kind, inferred=True) for name, kind in self._types.items()}
+        self.schema = Schema(tuple((own | self.schema.index_fields()).values()))
+
+    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+        """Widen the types to those of the other workbooks."""
+        planned = context.request.schema.index_fields()
+        super().prepare_output(context, legacy=legacy)
+        fields = self.schema.index_fields()
+        for name in (name for name in planned if name in self._types and fields[name].inferred):
+            self._types[name] = merge_types(self._types[name], planned[name].type)
+            fields[name] = replace(fields[name], type=self._types[name])
+        self.schema = Schema(tuple(fields.values()))
+
+    def _read_sheets(self) -> Iterator[tuple[str, Iterator[list[Any]]]]:
+        """Yield the name and the rows of each sheet."""
+
+        def label_chunks() -> Iterator[tuple[str, list[list[Any]]]]:
+            sheet = ""
+            for kind, content in read_messages(self._output, self._name):
+                if kind == "warning":
+                    self.warnings = list(dict.fromkeys([*self.warnings, f"{self._name}: {content}"]))
+                else:
+                    sheet = content if kind == "sheet" else sheet
+                    yield sheet, content if kind == "rows" else []
+
+        for sheet, chunks in itertools.groupby(label_chunks(), lambda chunk: chunk[0]):
+            yield sheet, (row for _, rows in chunks for row in rows)
+
+    def _take_header(self, sheet: str, rows: Iterator[list[Any]]) -> tuple[int | None, list[Any]]:
+        """Consume the rows up to the header. Returns its number if it was detected, and its cells."""
+        number = self.options.header_row
+        if (number := number.get(sheet) if isinstance(number, dict) else number) is None:
+            return next(((at, row) for at, row in enumerate(rows, 1) if row.count("") < len(row)), (None, []))
+        header = next(itertools.islice(rows, number - 1, None), None) if number else []
+        if header is None or (header and header.count("") == len(header)):
+            raise Permanent(f"{self._name}, sheet {sheet}: row {number} is empty; correct header_row", code="header")
+        return None, header
+
+    def _scan_sheet(self, sheet: str, rows: Iterator[list[Any]]) -> None:
+        """Find the columns of a sheet, and their types."""
+        detected, header = self._take_header(sheet, rows)
+        classes: set[tuple[int, type]] = set()
+        footer = collections.deque[list[Any]]()
+        count = formulas = 0
+        for at, row in enumerate(rows, 1):
+            formulas += row.count(excel_process.NO_RESULT)
+            if (filled := len(row) - row.count("")) > 2 and detected and len(header) - header.count("") == 1:
+                raise Permanent(
+                    f"{self._name}, sheet {sheet}: row {detected} is taken for the header, but it has only one value. "
+                    f"If the table begins in row {detected + at}, set header_row = {detected + at}",
+                    code="header",
+                )
+            if filled:
+                footer.append([at, *self._clean_cells(row)])
+            if len(footer) > self.options.skip_footer:
+                count, *cells = footer.popleft()
+                classes.update(enumerate(map(type, cells)))
+        titles = {index: _format_title(cell) for index, cell in enumerate(header) if cell != ""}
+        indexes = sorted({*titles, *(index for index, kind in classes if kind is not type(None))})
+        names = number_repeated_names([titles.get(index) or f"column_{index + 1}" for index in indexes])
+        self._columns[sheet], self._row_counts[sheet] = dict(zip(indexes, names, strict=True)), count
+        for index, name in self._columns[sheet].items():
+            kinds = [kind for cell_class, kind in _CELL_TYPES.items() if (index, cell_class) in classes]
+            self._types[name] = functools.reduce(merge_types, kinds, self._types.get(name, types.NULL))
+        if formulas:
+            problem = f"null is read for {format_count(formulas, 'formula')} without a stored result"
+            self.warnings.append(f"{self._name}, sheet {sheet}: {problem}; open the workbook in Excel and save it")
+
+    def _clean_cells(self, row: list[Any]) -> list[Any]:
+        """Apply the option `null`, and turn whole numbers into integers. A workbook has only floats."""
+        nulls = self._nulls
+        return [
+            (int(cell) if cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER else cell)
+            if type(cell) is float
+            else (None if cell in nulls else cell)
+            for cell in row
+        ]
+
+    def _read_items(self, start: int) -> Items:
+        for sheet, rows in self._read_sheets():
+            self._take_header(sheet, rows)
+            columns, count = self._columns[sheet].items(), self._row_counts[sheet]
+            timed = [
+                (name, self._types[name].kind) for _, name in columns if self._types[name].kind not in _PLAIN_KINDS
+            ]
+            for row in itertools.islice(rows, min(start, count), count):
+                if row.count("") == len(row):
+                    yield "an empty row", 1
+                    continue
+                cells = self._clean_cells(row)
+                record = {name: cells[index] for index, name in columns}
+                for name, kind in timed:
+                    is_midnight = kind == "datetime" and type(record[name]) is dt.date
+                    record[name] = f"{record[name]}T00:00:00" if is_midnight else to_json_value(record[name])
+                yield record, 16 * len(record)
+            start = max(start - count, 0)
+
+
+def _format_title(cell: Any) -> str:
+    is_whole = isinstance(cell, float) and cell.is_integer()
+    return str(int(cell) if is_whole else to_json_value(cell)).replace(excel_process.NO_RESULT, "")
+
+
+class ExcelSource(SequenceSource[ExcelOptions]):
+    """Sheets of Excel and LibreOffice workbooks."""
+
+    Reader = ExcelReader
+    suffixes = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+    stream_options = ("stream", "sheet")
+
+    @staticmethod
+    def check_file(options: FileOptions, file: Path) -> None:
+        if options.compression == "auto":
+            with file.open("rb", buffering=0) as stream:
+                detect_codec(file.name, stream.read(16), is_workbook=True)
+
+    @staticmethod
+    def has_streams(options: ExcelOptions) -> bool:
+        return is_pattern(options.sheet)
+
+    async def check_connection(self) -> None:
+        await self.list_streams()
+
+    async def list_streams(self) -> list[str]:
+        """Name the sheets with cells, in all workbooks."""
+        return await asyncio.to_thread(self._list_all_sheets)
+
+    def _list_all_sheets(self) -> list[str]:
+        inputs = list_inputs(self._location, self._input_options)
+        return list({name: None for file in inputs for name in list_sheets(file, self.context.options.sheet or "*")})
+
+    async def discover(self) -> list[Stream]:
+        return [await self.describe_stream(name) for name in await self.list_streams()]
+
+    async def describe_stream(self, name: str) -> Stream:
+        self._select_sheet(name)
+        return Stream(name=name, schema=await asyncio.to_thread(self._discover_schema))
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        self._select_sheet(request.stream)
+        return await super().plan(request)
+
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        self._select_sheet(context.request.stream)
+        return super().collect(context)
+
+    def _select_sheet(self, stream: str) -> None:
+        given = self.context.options
+        if stream and self.has_streams(given):
+            self.options = _StreamOptions(**asdict(given) | {"sheet": stream, "stream": stream})
+        else:
+            self.options = given
+
+    def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
+        """Merge the types of the workbooks. Each knows its own from all its cells."""
+        fields: dict[str, Field] = {}
+        for segment in spread_evenly(segments):
+            with contextlib.closing(ExcelReader(segment, self.options)) as reader:
+                for field in reader.schema.fields:
+                    known = fields.get(field.name, field)
+                    fields[field.name] = replace(field, type=merge_types(known.type, field.type))
+        return Schema(tuple(fields.values()))

@@ -1,0 +1,148 @@
+"""The program that parses a workbook with calamine. It imports nothing of this package, so that it starts quickly.
+
+calamine holds a sheet as a dense table, and aborts its process if memory runs out. A file of 2 kB with one cell in each
+corner of a sheet is enough for that. So it runs in a process of its own, with a memory limit.
+
+Standard input has the workbook. The arguments are "names" or "rows", and the name or pattern of the sheets. Standard
+output gets pickled pairs: ("sheet", name), then ("rows", rows from row 1 on); ("warning", text) and ("error", text).
+
+calamine's Python interface returns an error cell as an empty one, and a date before the epoch as a time of day. The
+functions `_repair_*` rewrite such cells before it sees them.
+"""
+
+import contextlib
+import datetime as dt
+import fnmatch
+import io
+import itertools
+import pickle
+import re
+import resource
+import sys
+import zipfile
+from collections.abc import Callable, Iterator
+from typing import Any
+
+MAX_MEMORY_BYTES = 4 << 30
+MAX_UNPACKED_BYTES = 2 << 30
+MAX_COMPRESSION_RATIO = 200
+"""Applies above `MIN_BOMB_BYTES`. Real sheets shrink to a twentieth, and deflate reaches a thousandth."""
+MIN_BOMB_BYTES = 1 << 26
+CHUNK_CELLS = 20_000
+NO_RESULT = "\ufdd0"
+"""Replaces the missing result of a formula. It is a noncharacter, so no text contains it."""
+TOO_LARGE = "it needs more than 4 GB of memory, or has cells very far apart; save the sheet as CSV"
+
+_ERROR_TEXTS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
+_XLSX_ERROR = re.compile(rb"""(<(?:\w+:)?c\s[^<>]*?\bt=["'])e(?=["'])""")
+_XLSX_NO_RESULT = re.compile(
+    rb'<c ((?:(?!t=)\w+="[^"]*" ?)*)(?:t="n" ?)?><f(?:[^<>]*/>|[^<>]*>[^<]*</f>)(?:<v ?/>|<v></v>)?</c>'
+)
+_ODS_ERROR = re.compile(rb'office:string-value=""(?=[^<>]*calcext:value-type="error")')
+_XLS_ERROR = re.compile(
+    rb"\x05\x02\x08\0.{6}[\0\x07\x0f\x17\x1d\x24\x2a]\x01|\x06\0.{8}\x02\0[\0\x07\x0f\x17\x1d\x24\x2a].{3}\xff\xff",
+    re.DOTALL,
+)
+"""The records BOOLERR and FORMULA with an error."""
+
+
+def _repair_xlsx_sheet(data: bytes) -> bytes:
+    if b'"e"' in data or b"'e'" in data:
+        data = _XLSX_ERROR.sub(rb"\1str", data)
+    if b"<f" in data:
+        data = _XLSX_NO_RESULT.sub(rb'<c \1 t="str"><v>%s</v></c>' % NO_RESULT.encode(), data)
+    return data
+
+
+def _repair_xlsb_sheet(data: bytes) -> bytes:
+    """Replace the records BrtCellError and BrtFmlaError by BrtCellSt."""
+    pieces, copied, at = [], 0, 0
+    while at < len(data):
+        start, kind, size = at, data[at], 0
+        at += 1 + (kind >> 7)
+        for shift in (0, 7, 14, 21):
+            size, at = size | (data[at] & 0x7F) << shift, at + 1
+            if data[at - 1] < 0x80:
+                break
+        if kind in (3, 11):
+            text = _ERROR_TEXTS.get(data[at + 8], "#ERROR!")
+            cell = data[at : at + 8] + len(text).to_bytes(4, "little") + text.encode("utf-16-le")
+            pieces += [data[copied:start], bytes((6, len(cell))), cell]
+            copied = at + size
+        at += size
+    return b"".join([*pieces, data[copied:]])
+
+
+def _repair_part(name: str, data: bytes) -> bytes:
+    if name == "content.xml":
+        return _ODS_ERROR.sub(b"", data)
+    if not re.search(r"(?i)(?:worksheets[/\\][^/\\]+|sheet\d*)\.(?:xml|bin)$", name):
+        return data
+    return _repair_xlsb_sheet(data) if name.endswith(".bin") else _repair_xlsx_sheet(data)
+
+
+def _rewrite_package(data: bytes, rewrite: Callable[[str, bytes], bytes]) -> bytes:
+    """Apply a function to each part of a zip file. That also verifies the sizes and checksums."""
+    result = io.BytesIO()
+    with zipfile.ZipFile(io.BytesIO(data)) as package, zipfile.ZipFile(result, "w") as copy:
+        size = sum(part.file_size for part in package.infolist())
+        if size > min(MAX_UNPACKED_BYTES, max(MIN_BOMB_BYTES, MAX_COMPRESSION_RATIO * len(data))):
+            raise ValueError(f"its {len(data):,} bytes unpack to {size:,}, so it may be a zip bomb")
+        for part in package.infolist():
+            with package.open(part) as content:
+                copy.writestr(part.filename, rewrite(part.filename, content.read(part.file_size + 1)))
+    return result.getvalue()
+
+
+def _repair_early_dates(data: bytes, name: str, rows: list[list[Any]]) -> None:
+    """Replace the times of day that are really negative dates. Without its styles, a workbook gives their numbers."""
+    from python_calamine import CalamineWorkbook
+
+    plain = _rewrite_package(data, lambda part, content: b"<styleSheet/>" if part.endswith("styles.xml") else content)
+    numbers = CalamineWorkbook.from_filelike(io.BytesIO(plain)).get_sheet_by_name(name).to_python(skip_empty_area=False)
+    epoch = dt.datetime(1904, 1, 1) if re.search(rb'date1904="(?:1|true)"', data) else dt.datetime(1899, 12, 30)  # noqa: DTZ001
+    for row, serials in zip(rows, numbers, strict=True):
+        for index, serial in enumerate(serials):
+            if type(row[index]) is dt.time and isinstance(serial, float | int) and serial < 0:
+                row[index] = serial
+                with contextlib.suppress(OverflowError):
+                    moment = epoch + dt.timedelta(milliseconds=round(serial * 86_400_000))
+                    row[index] = moment if serial % 1 else moment.date()
+
+
+def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tuple[str, Any]]:
+    """Yield the messages for the sheets with this name or pattern. Empty sheets match no pattern."""
+    from python_calamine import CalamineWorkbook, SheetTypeEnum
+
+    if is_package := data.startswith(b"PK"):
+        data = _rewrite_package(data, _repair_part)
+    elif _XLS_ERROR.search(data):
+        yield "warning", "error cells such as #N/A are read as null in an .xls file; save it as .xlsx to keep them"
+    workbook = CalamineWorkbook.from_filelike(io.BytesIO(data))
+    names = [sheet.name for sheet in workbook.sheets_metadata if sheet.typ == SheetTypeEnum.WorkSheet]
+    for name in [wanted] if wanted in names else fnmatch.filter(names, wanted):
+        sheet = workbook.get_sheet_by_name(name)
+        if sheet.start is not None or name == wanted:
+            yield "sheet", name
+        if with_rows and sheet.start is not None:
+            rows = sheet.to_python(skip_empty_area=False)
+            if is_package and b"<v>-" in data and dt.time in map(type, itertools.chain.from_iterable(rows)):
+                _repair_early_dates(data, name, rows)
+            step = CHUNK_CELLS // len(rows[0]) + 1
+            yield from (("rows", rows[at : at + step]) for at in range(0, len(rows), step))
+
+
+def main() -> None:
+    for limit, value in ((resource.RLIMIT_AS, MAX_MEMORY_BYTES), (resource.RLIMIT_CORE, 0)):
+        with contextlib.suppress(ValueError, OSError):  # the limit is lower already, or the system has none
+            resource.setrlimit(limit, (value, value))
+    try:
+        for message in read_workbook(sys.stdin.buffer.read(), sys.argv[2], with_rows=sys.argv[1] == "rows"):
+            pickle.dump(message, sys.stdout.buffer)
+    except BaseException as error:  # noqa: BLE001 -- a panic in Rust is not an Exception
+        is_large = isinstance(error, MemoryError) or "limit exceeded" in str(error)
+        pickle.dump(("error", TOO_LARGE if is_large else str(error)[:200]), sys.stdout.buffer)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,255 @@
+"""XML documents as a source. Positions count the records, and the elements outside them that are left out.
+
+The document is streamed, and each element is dropped once it has been read. The parser loads no DTD and no external
+entity. libxml2 limits the expansion of internal entities, the depth of nesting and the length of a text.
+"""
+
+import collections
+import contextlib
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any
+
+from collect_node.plugin import CollectRequest, Field, Permanent, Record, about, types
+from collect_node.plugin.options import require_package
+from plugins.files.formats.json_types import TypedJsonOptions
+from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
+from plugins.files.reading.inference import infer_text_type
+from plugins.files.reading.lines import MAX_LINE_BYTES
+from plugins.files.reading.shards import Segment
+from plugins.files.reading.source import FilterFactory, spread_evenly
+from plugins.files.stores.inputs import InputFile
+
+BLOCK_BYTES = 1 << 16
+SAMPLE_BYTES = 1 << 20
+"""The first bytes of a document, which show its record element and the elements that repeat."""
+MAX_RECORD_ELEMENTS = 1_000_000
+MAX_REPORTED_NAMES = 20
+_XSI = "{http://www.w3.org/2001/XMLSchema-instance}"
+
+Element = Any
+"""An element of lxml."""
+
+
+class XmlOptions(TypedJsonOptions, kw_only=True):
+    records: Annotated[
+        str,
+        about(
+            "The element that makes a record: its name, or the end of its path. By default detected.", "channel/item"
+        ),
+    ] = ""
+    lists: Annotated[
+        list[str], about("Elements that always become lists, even in a record that has only one.", ["category"])
+    ] = []
+    infer: Annotated[
+        bool, about("Infer the types of the other fields, for sinks that store types. If not, they are text.", False)
+    ] = True
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require_package("path", "lxml", "xml")
+
+
+def parse_blocks(input_file: InputFile) -> Iterator[Iterator[tuple[str, Element]]]:
+    """Yield the start and end events of each block of a document. Raises CollectError."""
+    from lxml import etree
+
+    parser = etree.XMLPullParser(  # do not set `collect_ids=False`: libxml2 then loads external DTDs
+        ("start", "end"), resolve_entities="internal", no_network=True, remove_comments=True, remove_pis=True,
+    )  # fmt: skip
+    with input_file.open() as stream:
+        try:
+            while block := stream.read(BLOCK_BYTES):
+                parser.feed(block)
+                for entry in parser.feed_error_log.filter_types(etree.ErrorTypes.WAR_UNDECLARED_ENTITY):
+                    raise _build_syntax_error(input_file.name, f"{entry.message}, line {entry.line}")
+                yield parser.read_events()
+            parser.close()
+        except etree.XMLSyntaxError as error:
+            raise _build_syntax_error(input_file.name, error.msg) from None
+    yield parser.read_events()
+
+
+def _build_syntax_error(name: str, reason: str) -> Permanent:
+    if any(word in reason.lower() for word in ("amplification", "loop", "excessive", "limit", "huge")):
+        problem = "the XML has entities that expand too much, is nested too deeply, or has a text above 10 MB"
+        return Permanent(f"{name}: {problem}; it may be an XML bomb, and is not read", code="source-damaged")
+    hint = "; external entities and DTDs are never loaded" if "entity" in reason.lower() else ""
+    return Permanent(f"{name}: this is not valid XML: {reason}{hint}", code="source-damaged")
+
+
+def read_head(input_file: InputFile) -> Element:
+    """Return the root element with the content of the first `SAMPLE_BYTES`. Raises CollectError."""
+    root = None
+    with contextlib.closing(parse_blocks(input_file)) as blocks:  # type: ignore[type-var]
+        for events in itertools.islice(blocks, SAMPLE_BYTES // BLOCK_BYTES):
+            root = next(events, (None, None))[1] if root is None else root
+    if root is None:
+        raise _build_syntax_error(input_file.name, "there is no element in the first megabyte")
+    return root
+
+
+def _get_local_name(tag: str) -> str:
+    return tag.rpartition("}")[2]
+
+
+def detect_record_path(root: Element, name: str) -> str:
+    """Return the path of the outermost element that repeats; "" if there are no records. Raises Permanent."""
+    if _get_local_name(root.tag).lower() == "html":
+        raise Permanent(f"{name}: this is a web page; perhaps the address asks for a login now", code="format")
+    level, only = [root], root
+    while level:
+        found = {path: None for parent in level for path in _list_record_candidates(parent)}
+        if len(found) > 1:
+            raise Permanent(
+                f"{name}: it is not clear which element makes a record; set the option records to one of "
+                f"{', '.join(list(found)[:MAX_REPORTED_NAMES])}",
+                code="records",
+            )
+        if found:
+            return next(iter(found))
+        level = [child for parent in level for child in parent]
+    while len(only) == 1 and (len(only[0]) or only[0].attrib):
+        only = only[0]
+    return _format_path(only) if len(only) or only is not root else ""
+
+
+def _list_record_candidates(parent: Element) -> list[str]:
+    """List the paths of the children that repeat, or that the parent is named after, as `order` in `orders`."""
+    counts, plural = collections.Counter(child.tag for child in parent), _get_local_name(parent.tag).lower()
+    children = {child.tag: child for child in parent if len(child) or child.attrib or len(counts) == 1}
+    known = {"channel": "item", "feed": "entry", "urlset": "url"}.get(plural)
+    return [
+        _format_path(child)
+        for tag, child in children.items()
+        if (name := _get_local_name(tag).lower()) == known
+        or (not known and (counts[tag] > 1 or plural in (f"{name}s", f"{name}es", f"{name[:-1]}ies", f"{name}list")))
+    ]
+
+
+def _format_path(element: Element) -> str:
+    return "".join(f"/{_get_local_name(part.tag)}" for part in reversed([element, *element.iterancestors()]))
+
+
+class RecordBuilder:
+    """Turns elements into records. `lists`: the names of the elements that always become lists."""
+
+    def __init__(self, lists: Sequence[str]) -> None:
+        self._lists = frozenset(lists)
+        self.repeated: set[tuple[str, str]] = set()
+        """The tags of parent and child that become lists too."""
+        self._namespace = ""
+
+    def build_record(self, element: Element) -> Record:
+        self._namespace = element.tag[: element.tag.find("}") + 1]
+        value = self._convert_element(element)
+        return value if isinstance(value, dict) else {_get_local_name(element.tag): value}
+
+    def _convert_element(self, element: Element) -> Any:
+        attributes, text = element.items(), element.text
+        if not (attributes or len(element)):
+            return text
+        fields: Record = {
+            f"@{self._name_attribute(element, key)}": value for key, value in attributes if key != f"{_XSI}nil"
+        }
+        is_mixed = not len(element) or (text and not text.isspace())
+        for child in element:
+            name, value = self._name_element(child), self._convert_element(child)
+            if name in fields:
+                fields[name] = known = fields[name] if isinstance(fields[name], list) else [fields[name]]
+                known.append(value)
+            else:
+                fields[name] = [value] if name in self._lists or (element.tag, child.tag) in self.repeated else value
+            is_mixed = is_mixed or ((tail := child.tail) and not tail.isspace())
+        if is_mixed and (text := "".join(element.itertext())):
+            return fields | {"#text": text} if fields else text
+        return fields or None
+
+    def _name_element(self, element: Element) -> str:
+        tag: str = element.tag
+        if tag[0] != "{":
+            return tag
+        is_own = element.prefix is None or tag.startswith(self._namespace or "}")
+        return _get_local_name(tag) if is_own else f"{element.prefix}:{_get_local_name(tag)}"
+
+    @staticmethod
+    def _name_attribute(element: Element, key: str) -> str:
+        if key[0] != "{":
+            return key
+        namespace, _, name = key[1:].rpartition("}")
+        return f"{next((prefix for prefix, uri in element.nsmap.items() if prefix and uri == namespace), 'xml')}:{name}"
+
+
+class XmlReader(SequenceReader):
+    """Reads the records of one document."""
+
+    options: XmlOptions
+
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        root = read_head(self._input_file)
+        wanted = self.options.records or detect_record_path(root, self._name)
+        steps = [step.rpartition(":")[2] for step in wanted.removeprefix("//").rstrip("/").split("/")]
+        self._path = "/".join(steps if steps[0] == "" else ["", *steps])
+        self._is_absolute = steps[0] == ""
+        self._builder = RecordBuilder(self.options.lists)
+        for parent in root.iter():
+            if len(parent) > 1:
+                counts = collections.Counter(child.tag for child in parent)
+                self._builder.repeated.update((parent.tag, tag) for tag, count in counts.items() if count > 1)
+        super()._open_segment(segment, make_filter)
+
+    def _read_items(self, start: int) -> Items:
+        for item, size in itertools.islice(self._read_elements(), start, None):
+            yield (item if isinstance(item, str) else self._builder.build_record(item)), size
+
+    def _read_elements(self) -> Iterator[tuple[Element, int]]:
+        """Yield each record element, or the reason why an element is left out."""
+        record, paths, others, found = None, [""], dict[str, None](), False
+        elements = pending = size = 0
+        for events in parse_blocks(self._input_file):
+            for event, element in events:
+                if record is not None and element is not record:
+                    elements += 1
+                elif event == "start":
+                    paths.append(f"{paths[-1]}/{_get_local_name(element.tag)}")
+                    is_match = paths[-1] == self._path if self._is_absolute else paths[-1].endswith(self._path)
+                    record, elements = element if is_match else None, 0
+                else:
+                    path, parent = paths.pop(), element.getparent()
+                    if record is not None:
+                        yield record, size + 20 * elements + 20
+                    elif parent is not None and (element.attrib or (element.text or "").strip()):
+                        others |= {path: None} if len(others) < MAX_REPORTED_NAMES else {}
+                        yield f"{path if path in others else 'an element'} is outside the records", 20
+                    found, record, pending, size = found or record is not None, None, 0, 0
+                    while parent is not None and element.getprevious() is not None:
+                        del parent[0]
+            pending, size = pending + BLOCK_BYTES, pending
+            if pending > MAX_LINE_BYTES or elements > 2 * MAX_RECORD_ELEMENTS:
+                problem = f"{paths[-1]} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
+                raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")
+        if others and not found:
+            problem = f"there is no element {self.options.records!r}; correct the option records"
+            raise Permanent(f"{self._name}: {problem}; there is: {', '.join(others)}", code="records")
+
+
+class XmlSource(SequenceSource[XmlOptions]):
+    """Elements of XML documents."""
+
+    Reader = XmlReader
+    suffixes = (".xml",)
+    has_types = False
+
+    def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
+        """Also check that the files agree on the record element, if it is detected."""
+        files = [] if self.options.records else [segment.input_file for segment in spread_evenly(segments)]
+        paths = {detect_record_path(read_head(file), file.name): file.name for file in files}
+        if len(paths.keys() - {""}) > 1:
+            listed = ", ".join(f"{path} in {name}" for path, name in paths.items() if path)
+            raise Permanent(f"the files suggest different records: {listed}; set the option records", code="records")
+        super()._plan_schema(request, segments)
+
+    def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:  # noqa: ARG002 -- a hook
+        if not all(isinstance(value, str | None) for value in values):
+            return Field(name, types.JSON, inferred=True)
+        return Field(name, infer_text_type(values) if self.options.infer else types.TEXT, inferred=True)

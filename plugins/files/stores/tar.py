@@ -1,0 +1,114 @@
+"""Lists and opens the members of tar archives. Nothing is extracted to disk.
+
+A tar archive has no index, and a compressed one can be read only from its beginning. So a process remembers the members
+of the latest archives, and the bytes that follow the member that it opened last. Otherwise the time to read an archive
+would grow with the square of the number of its members.
+"""
+
+import contextlib
+import io
+import posixpath
+import tarfile
+import threading
+import zlib
+from collections.abc import Callable, Hashable, Iterator
+from typing import IO, Any, NamedTuple
+
+MAX_CACHED_ARCHIVES = 16
+WINDOW_BYTES = 1 << 24
+BLOCK_BYTES = 1 << 20
+
+OpenArchive = Callable[[], contextlib.AbstractContextManager[IO[bytes]]]
+"""Opens the decompressed bytes of an archive."""
+
+
+class Member(NamedTuple):
+    """A file in an archive. `offset`: where its content begins in a tar archive; -1 if the content is not stored."""
+
+    name: str
+    size: int
+    checksum: int
+    offset: int = 0
+
+
+_lock = threading.Lock()
+_members: dict[Hashable, list[Member]] = {}
+_window: list[tuple[Hashable, int, bytes]] = [(None, 0, b"")]
+
+
+def list_tar_members(key: Hashable, open_archive: OpenArchive) -> list[Member]:
+    """List the files of an archive. `key` identifies its content. Raises TarError if it is damaged or truncated."""
+    if (members := _members.get(key)) is None:
+        with open_archive() as stream:
+            members = _scan_archive(stream)
+        with _lock:
+            _members[key] = members
+            if len(_members) > MAX_CACHED_ARCHIVES:
+                del _members[next(iter(_members))]
+    return members
+
+
+def _scan_archive(stream: IO[bytes]) -> list[Member]:
+    members: dict[str, Member] = {}  # as with `tar -x`, the last member of a name counts
+    with tarfile.open(fileobj=stream, mode="r:") as archive:
+        for entry in archive:
+            name = posixpath.normpath(entry.name)
+            if entry.isreg() and not entry.issparse():
+                content, checksum = archive.extractfile(entry), 0
+                while content and (block := content.read(BLOCK_BYTES)):
+                    checksum = zlib.crc32(block, checksum)
+                members[name] = Member(name, entry.size, checksum, entry.offset_data)
+            elif entry.islnk() and (target := members.get(posixpath.normpath(entry.linkname))):
+                members[name] = target._replace(name=name)
+            elif not entry.isdir():
+                members[name] = Member(name, 0, 0, -1)
+        stream.seek(archive.offset)  # tarfile takes a damaged or missing header for the end
+        padding = 0
+        while block := stream.read(BLOCK_BYTES):
+            if block.strip(b"\0"):
+                raise tarfile.ReadError(f"there is no valid header after byte {archive.offset}")
+            padding += len(block)
+    if padding < tarfile.BLOCKSIZE:
+        raise tarfile.ReadError("the end of the archive is missing")
+    return list(members.values())
+
+
+@contextlib.contextmanager
+def open_tar_member(key: Hashable, open_archive: OpenArchive, offset: int, size: int) -> Iterator[IO[bytes]]:
+    """Open the content of a member. `key`: as for `list_tar_members`; None if the archive is not compressed."""
+    if key is not None and size <= WINDOW_BYTES:
+        cached, start, data = _window[0]
+        if cached != key or not start <= offset <= start + len(data) - size:
+            with open_archive() as stream:
+                start, data = stream.seek(offset), stream.read(WINDOW_BYTES)
+            if len(data) < size:
+                raise tarfile.ReadError("the archive has become shorter")
+            _window[0] = key, start, data
+        yield io.BytesIO(data[offset - start : offset - start + size])
+        return
+    with open_archive() as stream, io.BufferedReader(_MemberReader(stream, offset, size)) as content:
+        yield content
+
+
+class _MemberReader(io.RawIOBase):
+    def __init__(self, stream: IO[bytes], start: int, size: int) -> None:
+        self._stream, self._start, self._size, self._offset = stream, start, size, 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._offset = max((0, self._offset, self._size)[whence] + offset, 0)
+        return self._offset
+
+    def readinto(self, buffer: Any) -> int:
+        wanted = max(min(len(buffer), self._size - self._offset), 0)
+        self._stream.seek(self._start + self._offset)
+        if len(data := self._stream.read(wanted)) < wanted:
+            raise tarfile.ReadError("the archive has become shorter")
+        buffer[:wanted] = data
+        self._offset += wanted
+        return wanted

@@ -1,0 +1,102 @@
+"""XML documents, as ElementTree writes and reads them, and hostile ones."""
+
+import random
+import xml.etree.ElementTree as ET
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.testing import FolderRoots, check_source
+from plugins.files.formats import xml
+from plugins.files.formats.xml import XmlOptions, XmlSource
+from tests.plugins.files.typed_copy import copy_to_parquet
+from tests.plugins.sample_data import collect_drops, collect_run
+
+LAUGHS = "".join(f'<!ENTITY e{n + 1} "{f"&e{n};" * 10}">' for n in range(10))
+
+
+async def read_xml(folder: Path, text: str, **options: Any) -> list[Any]:
+    (folder / "x.xml").write_text(text)
+    return (await collect_run(XmlSource, XmlOptions(path="x.xml", **options), folder))[1]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "shift_jis"])
+async def test_generated_records_are_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str) -> None:
+    monkeypatch.setattr(xml, "BLOCK_BYTES", 97)
+    rng, root, expected = random.Random(1), ET.Element("{urn:a}export"), []
+    for number in range(30):
+        texts = ["".join(rng.choices(" <&>\"'\nü日😀]", k=5)) for _ in range(rng.randint(2, 4))]
+        row = ET.SubElement(root, "{urn:a}row", id=str(number), note=texts[0])
+        for text in texts[1:]:
+            ET.SubElement(row, "{urn:a}tag").text = text
+        expected.append({"@id": row.get("id"), "@note": row.get("note"), "tag": [child.text for child in row]})
+    ET.ElementTree(root).write(tmp_path / "x.xml", encoding, xml_declaration=True)
+    await check_source(
+        XmlSource, XmlOptions(path="x.xml"), roots=FolderRoots(tmp_path), expected=expected, sizes=(7, 99)
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "records", "expected"),
+    [
+        ("<orders><order><l>1</l><l>2</l></order></orders>", "", [{"l": ["1", "2"]}]),
+        ("<r><meta>x</meta><data><a n='1'/><a n='2'/></data></r>", "", [{"@n": "1"}, {"@n": "2"}]),
+        ("<rss><channel><title>t</title><item><a>1</a></item></channel></rss>", "", [{"a": "1"}]),
+        ("<r><a><b>1</b><c/></a></r>", "", [{"b": "1", "c": None}]),
+        ("<r><a>1</a><a>2</a></r>", "", [{"a": "1"}, {"a": "2"}]),
+        ("<r/>", "", []),
+        ("<r><a><x>1</x></a><b><x>2</x></b></r>", "b/x", [{"x": "2"}]),
+        ("<r><x>1</x><b><x>2</x></b></r>", "/r/x", [{"x": "1"}]),
+        ("<r><a><a>1</a></a></r>", "a", [{"a": "1"}]),
+        ("<r><a><p u='m'>2</p><q>x<b>y</b><!--c-->z</q></a></r>", "a",
+         [{"p": {"@u": "m", "#text": "2"}, "q": {"b": "y", "#text": "xyz"}}]),
+        ("<r xmlns='u:a' xmlns:m='u:m'><a m:k='1' xml:lang='de'><t>1</t><m:t>2</m:t></a></r>", "a",
+         [{"@m:k": "1", "@xml:lang": "de", "t": "1", "m:t": "2"}]),
+        ("<!DOCTYPE r [<!ENTITY e 'é'>]><r><a>&e;<![CDATA[<]]></a></r>", "a", [{"a": "é<"}]),
+        ("<!DOCTYPE r SYSTEM 'http://127.0.0.1:9/r.dtd'><r><a>1</a></r>", "a", [{"a": "1"}]),
+    ],
+)  # fmt: skip
+async def test_elements_become_records(tmp_path: Path, text: str, records: str, expected: list[Any]) -> None:
+    assert await read_xml(tmp_path, text, records=records) == expected
+
+
+async def test_data_outside_the_records_is_reported(tmp_path: Path) -> None:
+    await read_xml(tmp_path, "<r><day on='1'><a>1</a></day><total>1</total></r>", records="a")
+    drops = await collect_drops(XmlSource, XmlOptions(path="x.xml", records="a"), tmp_path)
+    assert [drop.reason for drop in drops] == ["/r/day is outside the records", "/r/total is outside the records"]
+
+
+async def test_types_are_inferred(tmp_path: Path) -> None:
+    await read_xml(tmp_path, "<r><a id='1'><zip>01067</zip><n/></a><a id='2'><zip>10115</zip><n>1.5</n></a></r>")
+    copy = await copy_to_parquet(XmlSource, XmlOptions(path="x.xml"), tmp_path)
+    assert copy.rows == [{"@id": 1, "zip": "01067", "n": None}, {"@id": 2, "zip": "10115", "n": 1.5}]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (f"<!DOCTYPE r [<!ENTITY e0 'ha'>{LAUGHS}]><r><a>&e10;</a></r>", "XML bomb"),
+        (f"<!DOCTYPE r [<!ENTITY e '{'x' * 50_000}'>]><r><a>{'&e;' * 50_000}</a></r>", "XML bomb"),
+        ("<a>" * 10_000, "XML bomb"),
+        ("<!DOCTYPE r [<!ENTITY e SYSTEM 'file://SECRET'>]><r><a>&e;</a></r>", "external entities"),
+        ("<!DOCTYPE r [<!ENTITY % p SYSTEM 'file://SECRET'>%p;]><r><a>&s;</a></r>", "external entities"),
+        ("<!DOCTYPE r SYSTEM 'file://SECRET'><r><a>&s;</a></r>", "external entities"),
+        ("<!DOCTYPE r SYSTEM 'file://SECRET'><r><a b='&s;'/></r>", "external entities"),
+        ("<r><a>1</a><a>2</a>", "not valid XML"),
+        ("", "not valid XML"),
+        ("<html><p>Sign in</p></html>", "a web page"),
+        ("<r><a n='1'/><a n='2'/><b n='1'/><b n='2'/></r>", "one of /r/a, /r/b"),
+    ],
+    ids=lambda text: text[:30],
+)
+async def test_errors_name_the_problem(tmp_path: Path, text: str, message: str) -> None:
+    (tmp_path / "secret").write_text("<!ENTITY s 'hidden'>")
+    with pytest.raises(Permanent, match=message):
+        await read_xml(tmp_path, text.replace("SECRET", str(tmp_path / "secret")))
+
+
+async def test_a_wrong_record_element_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(Permanent, match=r"no element 'b'.*/r/a"):
+        await read_xml(tmp_path, "<r><a>1</a></r>", records="b")
