@@ -232,6 +232,10 @@ class Source(Plugin[OptionsT]):
         """
         return []
 
+    async def count_rows(self, stream: str) -> int | None:
+        """Count the rows of a stream without reading them, for `collect diff --quick`. None: they must be read."""
+        return None
+
     async def list_streams(self) -> list[str]:
         """Name the streams that the options select. Default: all that `discover` finds."""
         return [stream.name for stream in await self.discover()]
@@ -540,6 +544,10 @@ class Sink(Plugin[OptionsT]):
         Called after `describe_copy`, any number of times. It must not change anything. Positions are ignored.
         """
         raise NotImplementedError
+
+    async def count_copy(self, copy: CopyContext) -> int | None:
+        """Count the rows of a copy without reading them. None: they must be read."""
+        return None
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Rewrite some rows in one atomic step. The task may be running, and its positions must stay as they are.

@@ -75,6 +75,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
         time_unit: The sink cuts dates with a time to this unit, and tells the user so.
         nulled_values: The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so.
         repair_obstacle: Why `repair_copy` would refuse, and what to do instead; "" if it would not.
+        repeats_rows: Each run appends all rows again, so equal rows are not duplicates. The node sets it.
 
     """
 
@@ -91,6 +92,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     time_unit: TimeUnit = "ns"
     nulled_values: tuple[Literal["zero date", "decimal"], ...] = ()
     repair_obstacle: str = ""
+    repeats_rows: bool = False
 
 
 class Repair(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,8 +29,9 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     - `missing`, `extra`, `changed`: the rows that differ. `repaired` of them were then repaired.
     - `columns`: for each column, the number of changed rows in which it differs.
     - `newer`: rows that the next run will collect, because they are beyond the cursor.
-    - `kept`: rows that the source no longer has, and that the task is set to keep.
-    - `unsettled`: rows that kept changing in the source. Their other columns are equal.
+    - `kept`: rows that only the sink has, if the task never deletes. `superseded`: earlier versions, if it appends.
+    - `unsettled`: rows that kept changing in both the source and the sink. Their other columns are equal.
+    - `examples`: a few rows of the kinds "kept" and "unsettled".
     - `rejected`: rows that cannot be read or transformed, so that a run makes them dead letters.
     - `differences`: the rows that differ, up to a limit. `truncated` says that there are more.
     - `error`: why the stream, or a part of it, was not compared.
@@ -54,6 +55,8 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     truncated: bool = False
     notes: list[str] = []
     error: str | None = None
+    superseded: int = 0
+    examples: list[RowDifference] = []
 
     @property
     def remaining(self) -> int:
@@ -97,7 +100,12 @@ def describe_stream_diff(stream: StreamDiff) -> str:
         "rejected": stream.rejected,
         "repaired": stream.repaired,
     }
-    explained = {"newer than the last run": stream.newer, "kept": stream.kept, "still changing": stream.unsettled}
+    explained = {
+        "newer than the last run": stream.newer,
+        "kept only in the sink": stream.kept,
+        "superseded": stream.superseded,
+        "still changing": stream.unsettled,
+    }
     first, second = (", ".join(f"{n:,} {word}" for word, n in part.items() if n) for part in (found, explained))
     first = first or (stream.state if stream.state in ("equal", "running") else "")
     return "; ".join(filter(None, (first, second, stream.error and f"not compared: {stream.error}")))

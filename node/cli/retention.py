@@ -74,7 +74,7 @@ def erase_records(
     if task and not reports:
         raise CommandError(f"--task {task}: there is no such task")
     code = _print_deletions(reports, output)
-    if not any(report.records or report.dead_letters or report.problem for report in reports):
+    if not any(report.records or report.dead_letters or report.runs or report.problem for report in reports):
         raise CommandError(
             f"no record has such a value in the field {field!r}, so nothing is erased; "
             "if you expected some, spell the field and the values exactly as the sink has them"

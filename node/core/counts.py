@@ -11,6 +11,7 @@ from pyroaring import BitMap
 
 from node.core.machine import Core
 from node.core.task_view import TaskReader
+from node.spec.companions import is_companion_name
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskGroup
@@ -35,7 +36,7 @@ def count_tasks(
         if not ledger.batches or core.find_steward(slot) != core.me:
             continue
         for name, task_group in list(ledger.batches.items()):
-            if name in ledger.batches:
+            if name in ledger.batches and not is_companion_name(task_group.name):
                 yield _count_batch_tasks(core, slot, name, task_group, live_indices.get((slot, name), ()), into)
 
 
@@ -67,7 +68,7 @@ def _count_batch_tasks(
 class BatchEnd(NamedTuple):
     """A batch whose tasks have all ended. `lasting`: it holds a named task, which never expires. `states`: number of
     tasks by state. The key "partial" is present, possibly with 0, if a task still has dead letters. So alerts find
-    such a batch in the archive without opening the others.
+    such a batch in the archive without opening the others. A companion counts as 0.
     """
 
     ended_ms: int
@@ -97,7 +98,7 @@ def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
         ended.append(reader.desired.updated_ms)
         ended += [fact.finished_ms for run in reader.facts.runs.values() for fact in run.facts.values()]
         if not reader.desired.deleted:
-            states[state] = states.get(state, 0) + 1
+            states[state] = states.get(state, 0) + (not is_companion_name(task_group.name))
             lasting |= task_group.name is not None
             if merge.collect_letter_ids(reader.facts):
                 states.setdefault("partial", 0)

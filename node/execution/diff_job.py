@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectError, Permanent, ShardPlan
+from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.copies import RowSelection
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
@@ -27,6 +27,7 @@ from node.execution.secrets import mask_record
 from node.spec import streams
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable
 from plugins.diff import results
+from plugins.diff.comparison import MAX_KEPT_KEYS
 from state.facts import make_shard_key, split_shard_key
 
 RESULT_BYTES, MIN_SHARD_BYTES, MAX_SHARD_BYTES = 3 << 20, 1 << 10, 400 << 10
@@ -132,11 +133,10 @@ class DiffJob:
     async def _compare_shard(self, subject: Subject, rows: StreamRows, shard: ShardPlan, result: StreamDiff) -> None:
         part, size = RowSelection(above=shard.end["above"], up_to=shard.end["up_to"]), shard.end["bytes"]
         if subject.comparison.quick:
-            result.rows = await _count_records(rows.read_source(part))
-            result.sink_rows = await _count_records(rows.read_sink(part))
+            result.rows, result.sink_rows = await rows.count_sides(part)
             if result.rows == result.sink_rows and not rows.rejected[0]:
                 return
-            self._is_counting = False
+            self._is_counting = not self._read
         checker, passes = RowChecker(subject, rows, part), 0
         while (progress := await self._run_pass(subject, rows, checker, result, size)) is not None:
             if (passes := passes + (not progress)) >= MAX_PASSES:
@@ -149,7 +149,7 @@ class DiffJob:
     ) -> int | None:
         """Compare the shard, and add to the result. Returns None if that is final, and otherwise the repaired rows."""
         first, self._is_counting = await checker.compare_shard(), False
-        confirmed, result.unsettled = await checker.confirm_differences(first.differences)
+        confirmed, unsettled = await checker.confirm_differences(first.differences)
         remaining, wants_repair = confirmed, subject.comparison.repair and bool(confirmed)
         if wants_repair and not rows.copy.repair_obstacle:
             try:
@@ -166,7 +166,7 @@ class DiffJob:
             return len(repaired)
         _add_differences(result, [at for at in confirmed if identify_row(at) in left], size, repaired=False)
         _add_counts(result, unlisted)
-        result.rows, result.sink_rows, result.kept = first.source_rows, first.stored_rows, first.kept
+        _add_uncounted_rows(result, first, unsettled, size)
         result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
         if first.missing_columns and await checker.lacks_columns():
             result.changed = max(result.changed, result.repaired + 1, first.source_rows - result.missing)
@@ -175,8 +175,15 @@ class DiffJob:
         return None
 
 
-async def _count_records(batches: AsyncIterator[Batch]) -> int:
-    return sum([len(batch.records) async for batch in batches])
+def _add_uncounted_rows(
+    result: StreamDiff, first: results.ComparisonResult, unsettled: Sequence[results.RowDifference], size: int
+) -> None:
+    """Note the rows that are neither equal nor differences, with some of their keys."""
+    result.rows, result.sink_rows, result.unsettled = first.source_rows, first.stored_rows, len(unsettled)
+    result.kept, result.superseded = first.kept, first.superseded
+    rows = [RowDifference(kind="kept", key=key) for key in first.kept_keys]
+    rows += [RowDifference(kind="unsettled", key=at.key, columns=[*at.columns]) for at in unsettled[:MAX_KEPT_KEYS]]
+    result.examples = [row for row in rows if len(msgspec.json.encode(row)) * len(rows) <= size]
 
 
 def _add_counts(result: StreamDiff, kinds: Counter[str]) -> None:
@@ -216,4 +223,4 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
     if result.newer and spec.incremental is not None and spec.incremental.start is not None:
         yield "the rows below incremental.start are counted among the newer ones"
     if result.kept:
-        yield "the sink keeps rows that the source has deleted or changed, so rows that only it has are no differences"
+        yield "the task never deletes, so the rows that only the sink has are not counted as differences"

@@ -4,20 +4,20 @@ The first reading of both sides yields candidates. A candidate is dropped as soo
 counts only if it differs in the same way before and after the task has caught up, and in all readings between. Several
 readings are needed, because a value that changes back and forth may look the same twice.
 
-A row that keeps changing in the source is never the same on both sides. It counts only if it differs in a column that
-has not changed meanwhile. Otherwise it is reported as unsettled.
+A row that keeps changing in the source is never the same on both sides. It counts if a column differs in every reading,
+and has stayed the same on one side: then the copy does not follow it. Otherwise the row is reported as unsettled.
 """
 
 import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Record, ordering
-from collect_node.plugin.copies import RowSelection, StoredCopy
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import to_json_value
 from node.execution.diff_rows import StreamRows
@@ -58,18 +58,17 @@ def _describe_state(differences: Sequence[RowDifference]) -> list[tuple[str, str
     return sorted((at.kind, at.digest if at.kind == "changed" else "") for at in differences)
 
 
-async def _replay_batches(batches: Sequence[Batch]) -> AsyncIterator[Batch]:
-    for batch in batches:
-        yield batch
-
-
 @dataclass
 class _Candidate:
-    """`stale`: the columns that have differed in every reading, and have never changed in the source."""
+    """`stale`: each column that has differed in every reading, with a side on which it has always had this hash."""
 
     differences: list[RowDifference]
-    stale: set[str] = field(default_factory=set)
+    stale: set[tuple[str, int, int]]
     has_changed: bool = False
+
+
+def _list_hashes(row: RowDifference) -> set[tuple[str, int, int]]:
+    return {(name, *side) for name, pair in zip(row.columns, row.hashes, strict=True) for side in enumerate(pair)}
 
 
 class RowChecker:
@@ -79,9 +78,6 @@ class RowChecker:
         self._subject, self._rows, self._part = subject, rows, part
         self.newer, self.rejected = 0, (0, "")
         self._source_rows = 0
-        self._last_sample: list[Batch] | None = None
-        self._volatile: dict[bytes, set[str]] = {}
-        """Row -> the columns that have changed between two samples of the source."""
 
     async def compare_shard(self) -> ComparisonResult:
         """Read both sides once."""
@@ -100,7 +96,7 @@ class RowChecker:
     async def _compare_rows(self, selection: RowSelection) -> tuple[ComparisonResult, int]:
         """Compare the selected rows, and count the differences that are left out because they are beyond the cursor."""
         await self._subject.refresh()  # first, so that the copy has at least what the cursor says
-        result, newer = await self._compare_sides(selection, self._read_source(selection)), 0
+        result, newer = await self._compare_sides(selection, self._rows.read_source(selection)), 0
         self.rejected = self._rows.rejected if selection is self._part else self.rejected
         for is_wide in (False, True):
             pending = result.counts.get("missing", 0) + result.counts.get("changed", 0)
@@ -143,35 +139,23 @@ class RowChecker:
 
         return keeps
 
-    async def _read_source(self, selection: RowSelection) -> AsyncIterator[Batch]:
-        """Yield the rows of the source. If they are few, note which of their columns have changed since last time."""
-        rows, sample = self._rows, list[Batch]()
-        is_kept = rows.seeks and selection.keys is not None and len(selection.keys) <= MAX_SAMPLED_KEYS
-        async for batch in rows.read_source(selection):
-            is_kept = is_kept and sum(len(at.records) for at in sample) <= MAX_SAMPLED_KEYS
-            sample += [batch] * is_kept
-            yield batch
-        before, self._last_sample = self._last_sample, sample if is_kept else None
-        if before is not None and is_kept:
-            sides = _replay_batches(sample), _replay_batches(before)
-            changes = await compare_batches(*sides, StoredCopy(), rows.key, selection=selection)
-            for change in changes.differences:
-                self._volatile.setdefault(identify_row(change), set()).update(change.columns)
-
-    async def confirm_differences(self, differences: Sequence[RowDifference]) -> tuple[list[RowDifference], int]:
-        """Return the differences that last, and the number of rows that kept changing."""
-        pending = {row: _Candidate(at, {*at[0].columns}) for row, at in _group_by_row(differences).items()}
-        confirmed, self._last_sample, self._volatile = list[RowDifference](), None, {}
+    async def confirm_differences(
+        self, differences: Sequence[RowDifference]
+    ) -> tuple[list[RowDifference], list[RowDifference]]:
+        """Return the differences that last, and the rows that kept changing on both sides."""
+        pending = {row: _Candidate(at, _list_hashes(at[0])) for row, at in _group_by_row(differences).items()}
+        confirmed, unsettled = list[RowDifference](), list[RowDifference]()
         for _ in range(ROUNDS):
             await self._watch_candidates(pending)
             for row in [row for row, candidate in pending.items() if not candidate.has_changed]:
                 confirmed += pending.pop(row).differences
-        unsettled = 0
-        for row, candidate in pending.items():
-            if row in self._volatile and (stale := candidate.stale - self._volatile[row]):
-                confirmed.append(replace(candidate.differences[0], columns=tuple(sorted(stale))))
-            else:
-                unsettled += 1
+        for candidate in pending.values():
+            stale = tuple(sorted({name for name, _, _ in candidate.stale}))
+            for found in candidate.differences:
+                if found.kind == "changed" and stale:
+                    confirmed.append(replace(found, columns=stale, hashes=()))
+                else:  # no change of the source explains a duplicate
+                    (confirmed if found.kind == "duplicate" else unsettled).append(found)
         return confirmed, unsettled
 
     async def _watch_candidates(self, pending: dict[bytes, _Candidate]) -> None:
@@ -204,7 +188,7 @@ class RowChecker:
             elif differences is not None:
                 if _describe_state(differences) != _describe_state(candidate.differences):
                     candidate.has_changed = is_busy = True
-                candidate.differences, candidate.stale = differences, candidate.stale & {*differences[0].columns}
+                candidate.differences, candidate.stale = differences, candidate.stale & _list_hashes(differences[0])
         return is_busy
 
     async def lacks_columns(self) -> bool:

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Columns, Permanent, Range, Record, Schema, Sink, Source, Stream
 from collect_node.plugin.changes import CHANGE
-from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.types import INTEGER_RANGES, NULL
 from node.execution.change_transforms import create_transforms
 from node.execution.dead_letters import DeadLetters
 from node.execution.diff_subject import Subject
 from node.execution.pipeline import close_stream
-from node.execution.records import protect_verbatim_fields, to_json_batch
+from node.execution.records import protect_verbatim_fields
 from node.spec import streams
 
 _RUN_VALUES = ("{load_time}", "{run}")
@@ -75,7 +75,8 @@ class StreamRows:
             task=plugins.key.task, stream=plugins.stream or self._name, key=self.key, mode=mode,
             changes=plugins.captures_changes,
         )  # fmt: skip
-        self.copy = await self.sink.describe_copy(self.context)
+        repeats_rows = mode == "append" and plugins.job.mode == "full"
+        self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
         self.step = ""
 
     async def _choose_key(self) -> None:
@@ -102,9 +103,29 @@ class StreamRows:
     def _reads_rows(self) -> bool:
         return type(self.source).read_rows is not Source.read_rows and self.plugins.job.mode != "range"
 
+    @property
+    def _counts_in_server(self) -> bool:
+        """A transform may drop or add rows, so they must then be read."""
+        can_count = type(self.source).count_rows is not Source.count_rows
+        return can_count and self._reads_rows and not self._steps
+
+    async def count_sides(self, part: RowSelection) -> tuple[int, int]:
+        """Count the rows of the source and of the copy, in their servers if possible."""
+        self.step = self._source_step
+        source = await self.source.count_rows(self._name) if self._counts_in_server else None
+        self.step = self._sink_step
+        stored = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
+        self.step = ""
+        if source is None:
+            source = sum([len(batch.records) async for batch in self.read_source(part)])
+        if stored is None:
+            stored = sum([len(batch.records) async for batch in self.read_sink(part)])
+        return source, stored
+
     async def split_key(self, count: int) -> list[int]:
         """Return the values of the key at which the stream can be cut into about this many shards."""
-        if not (self._is_ordered_by_integer and self.copy.seeks):
+        is_counted = self._subject.comparison.quick and self._counts_in_server
+        if is_counted or not (self._is_ordered_by_integer and self.copy.seeks):
             return []
         return await self.source.split_rows(self._name, count)
 
@@ -122,7 +143,7 @@ class StreamRows:
                 kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
                 transformed = await self._transform_batch(kept, letters)
                 reason, letters.uncommitted = reason or next((at.reason for at in letters.uncommitted), ""), []
-                yield transformed if self.sink.typed else replace(to_json_batch(transformed, None), schema=Schema())
+                yield transformed
         self.rejected = letters.count, reason
 
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
@@ -135,6 +156,9 @@ class StreamRows:
     async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:
         context = self.plugins.build_collect_context(type(self.source), None)
         request = replace(context.request, mode="full", hints={"shards": 1})
+        if self.source.columnar and not (context.accepts_columns or self._transforms.needed or self.plugins.job.legacy):
+            context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
+            context = context if self.plugins.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)
         reader = self.source.read_rows(self._name, selection, context) if self._reads_rows else self._collect(context)
         try:

@@ -4,20 +4,19 @@ A companion has the plugins, secrets and placement of its task, so the same node
 option `compares`, which no user can submit. It never writes as a task does; see `node.execution.diff_job`.
 """
 
-import re
 from typing import Any
 
 import msgspec
 
 from collect_node.plugin import Source
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, Retry, TaskSpec
+from sharding.ids import TaskId, parse_task_id
 
 OPTION = "compares"
 REQUESTED, SCHEDULED = "diff", "scheduled-diff"
 """A task has up to two companions, so that a schedule never inherits the options of a request."""
 DIFFERENT, REPAIRED, NOT_COMPARED = "rows differ from the source", "rows were repaired", "a comparison is incomplete"
 """The causes of alerts. A shard reports them among its changed values, so that the run has their totals."""
-_NAME = re.compile(rf"[a-z0-9]+-[0-9a-f]+-[a-z0-9]+\.({REQUESTED}|{SCHEDULED})")
 _RETRY = Retry(attempts=5)
 _CONCURRENCY = 8
 """Shards that run at once by default. Each has a connection to the source and one to the sink."""
@@ -38,7 +37,14 @@ def is_companion(spec: TaskSpec) -> bool:
 
 
 def is_companion_name(name: str | None) -> bool:
-    return name is not None and name.endswith(REQUESTED) and _NAME.fullmatch(name) is not None
+    return parse_companion_name(name) is not None
+
+
+def parse_companion_name(name: str | None) -> TaskId | None:
+    """Return the task that the companion with this name compares. None: it is the name of an ordinary task."""
+    if name is None or not name.endswith((f".{REQUESTED}", f".{SCHEDULED}")):
+        return None
+    return parse_task_id(name.rpartition(".")[0])
 
 
 def explain_incomparable(source: type[Source]) -> str:

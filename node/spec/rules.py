@@ -10,6 +10,7 @@ import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.schema.spec import DiffSpec, IncrementalSpec, RangeSpec, TaskSpec
+from node.spec.companions import is_companion_name
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
@@ -28,6 +29,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     _check_mode(spec, problems)
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')
+    if is_companion_name(spec.name):
+        problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
     if spec.diff is not None:
         _check_diff(spec, spec.diff, problems)
     if spec.range is not None:

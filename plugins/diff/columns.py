@@ -77,9 +77,12 @@ class FieldComparer:
     def convert_column(self, values: "pa.ChunkedArray | list[Any]", *, is_source: bool) -> ColumnPair:
         """Convert an Arrow column, or values in either form."""
         typed = None
-        if isinstance(values, list) and not self._is_text and {*map(type, values)} <= {str, type(None)}:
-            with contextlib.suppress(UnicodeError):
+        classes = {*map(type, values)} - {type(None)} if isinstance(values, list) and not self._is_text else {object}
+        with contextlib.suppress(UnicodeError, OverflowError, pa.ArrowException):
+            if classes <= {str}:
                 values = pa.chunked_array([pa.array(values, pa.string())])
+            elif classes <= {float, int} and self.type.kind == "decimal":  # from JSON: the shortest text is exact
+                typed = self._cast_column(pa.chunked_array([pa.array(values, pa.float64()).cast(pa.string())]))
         if not isinstance(values, list):
             if self.null_texts and values.type == pa.string():
                 values = arrow.replace_with_nulls(values, self.null_texts)

@@ -31,8 +31,10 @@ WINDOW_ROWS, WINDOW_BYTES = 10_000, 4 << 20
 """A window is filled until it has one of these sizes. A smaller one costs more calls of Arrow for each row."""
 MAX_PARTITION_BYTES = 8 << 20
 """Bytes of the rows that are compared at once. If all of them differ, Python needs about twenty times as much."""
+MAX_KEPT_KEYS = 10
 MAX_LEVELS = 3
 """How often rows are divided, which suffices for 2 TB. Rows with one key cannot be divided at all."""
+_Values = tuple[bytes, ...]
 
 
 async def compare_batches(
@@ -131,7 +133,9 @@ class _Comparison:
         self.result = ComparisonResult()
         self.unmatched = Spill(None), Spill(None)
         self._matched = Spill(None)
-        """The keys of the rows that have cancelled."""
+        """The keys of the rows that have cancelled; with `_has_versions`, the whole rows."""
+        self._has_versions = copy.keeps_old_rows and not (copy.merges_keys or copy.repeats_rows)
+        """A key may have several rows in the copy, so only equal values tell a duplicate."""
 
     def close(self) -> None:
         for spill in (*self.unmatched, self._matched):
@@ -157,15 +161,14 @@ class _Comparison:
     def _cancel_pairs(self, source: pa.Table, stored: pa.Table) -> None:
         """The rows in the same places have the same keys."""
         layout = self._layout
-        if not layout.key_count:
-            return
-        keys = source.select(range(2 * layout.key_count))
-        differs = layout.find_differences(source, stored, range(layout.key_count, len(layout.comparers)))
-        if differs is not None:
-            keys = keys.filter(pc.invert(differs))
+        indexes = range(layout.key_count, len(layout.comparers)) if layout.key_count else ()
+        matched = source if self._has_versions else source.select(range(2 * layout.key_count))
+        if (differs := layout.find_differences(source, stored, indexes)) is not None:
+            matched = matched.filter(pc.invert(differs))
             for rows, spill in zip((source, stored), self.unmatched, strict=True):
                 spill.add_rows(rows.filter(differs))
-        self._matched.add_rows(keys)
+        if matched.num_columns:
+            self._matched.add_rows(matched)
 
     async def compare_unmatched(self) -> None:
         if any(spill.rows for spill in self.unmatched):
@@ -200,6 +203,7 @@ class _Comparison:
         indexes = _pair_rows(*keys)
         differs = layout.find_differences(sides[0].take(indexes[0]), sides[1].take(indexes[1]), compared)
         equal = indexes if differs is None else [side.filter(pc.invert(differs)) for side in indexes]
+        matched = itertools.chain([sides[0].take(equal[0])], matched)
         sides = [_drop_rows(rows, paired) for rows, paired in zip(sides, equal, strict=True)]
         groups: dict[bytes, tuple[list[_Row], list[_Row]]] = {}
         for side, rows in enumerate(sides):
@@ -207,11 +211,14 @@ class _Comparison:
                 groups.setdefault(key, ([], []))[side].append(row)
         if not groups:
             return
-        wanted, known = pa.array(groups, pa.binary()), set[bytes]()
-        for cancelled in itertools.chain([keys[0].take(equal[0])], map(layout.spell_keys, matched)):
-            known.update(cancelled.filter(pc.is_in(cancelled, wanted)).to_pylist())
+        wanted, known = pa.array(groups, pa.binary()), dict[bytes, set[_Values]]()
+        for table in matched:
+            rows = table.filter(pc.is_in(layout.spell_keys(table), wanted))
+            values = [row.values for row in self._list_rows(rows, compared)] if self._has_versions else [()] * len(rows)
+            for key, row_values in zip(layout.spell_keys(rows).to_pylist(), values, strict=True):
+                known.setdefault(key, set()).add(row_values)
         for key, group in groups.items():
-            self._compare_group(*group, compared, is_matched=key in known)
+            self._compare_group(*group, compared, known.get(key, set()))
 
     def _list_rows(self, rows: pa.Table, compared: Sequence[int]) -> list["_Row"]:
         layout, key = self._layout, self._layout.list_key_indexes()
@@ -222,59 +229,70 @@ class _Comparison:
         return [*map(_Row, keys, values)]
 
     def _compare_group(
-        self, source: list["_Row"], stored: list["_Row"], compared: Sequence[int], *, is_matched: bool
+        self, source: list["_Row"], stored: list["_Row"], compared: Sequence[int], seen: set[_Values]
     ) -> None:
-        """Report the rows of one key. `is_matched`: further rows with this key were equal."""
+        """Report the rows of one key. `seen`: the values of its further rows, which were equal on both sides."""
         copy, is_keyed = self._copy, self._layout.key_count > 0
         if equal := Counter(row.values for row in source) & Counter(row.values for row in stored):
-            source, stored, is_matched = _remove_rows(source, equal), _remove_rows(stored, equal), True
-        if is_keyed and copy.merges_keys and (merged := len(source) - (not is_matched)) > 0:
+            source, stored, seen = _remove_rows(source, equal), _remove_rows(stored, equal), {*seen, *equal}
+        if is_keyed and copy.merges_keys and (merged := len(source) - (not seen)) > 0:
             self._layout.substitutes["a row was replaced by another one with the same key"] += merged
             source = source[merged:]
+        is_in_source = bool(seen or source)
         for given, kept in itertools.zip_longest(source, reversed(stored)):
             if given and kept:
-                self._add_difference("changed", given, kept, self._name_columns(given, kept, compared))
+                self._add_difference("changed", given, kept, self._hash_columns(given, kept, compared))
             elif given:
                 self._add_difference("missing", given, None)
-            elif copy.keeps_old_rows and not (copy.merges_keys and (is_matched or source)):
-                self.result.kept += 1
+            elif not copy.keeps_old_rows:
+                self._add_difference("duplicate" if is_keyed and is_in_source else "extra", None, kept)
+            elif (copy.merges_keys and seen) or (self._has_versions and kept.values in seen):
+                self._add_difference("duplicate", None, kept)
+            elif seen:
+                self.result.superseded += 1
             else:
-                self._add_difference("duplicate" if is_keyed and (is_matched or source) else "extra", None, kept)
+                self.result.kept += 1
+                self.result.kept_keys += [kept.flatten_key()] * (self.result.kept <= MAX_KEPT_KEYS)
+            if kept:
+                seen.add(kept.values)
 
-    def _name_columns(self, given: "_Row", kept: "_Row", compared: Sequence[int]) -> tuple[str, ...]:
-        names = []
+    def _hash_columns(self, given: "_Row", kept: "_Row", compared: Sequence[int]) -> dict[str, tuple[int, int]]:
+        """Return the columns that differ, with the hashes of both values."""
+        pairs: dict[str, tuple[Any, Any]] = {}
         for index, first, second in zip(compared, given.values, kept.values, strict=True):
             if first != second and (name := self._layout.comparers[index].name) != OTHER_FIELDS:
-                names.append(name)
+                pairs[name] = first, second
             elif first != second:
-                fields = [from_json(text[1:] or b"{}") for text in (first, second)]
-                names += [at for at in fields[0] | fields[1] if len({spell_json(row.get(at)) for row in fields}) > 1]
-        return tuple(names)
+                one, other = (from_json(text[1:] or b"{}") for text in (first, second))
+                pairs |= {at: (spell_json(one.get(at)), spell_json(other.get(at))) for at in one | other}
+        return {name: (hash(first), hash(second)) for name, (first, second) in pairs.items() if first != second}
 
     def _add_difference(
-        self, kind: DifferenceKind, given: "_Row | None", kept: "_Row | None", columns: tuple[str, ...] = ()
+        self, kind: DifferenceKind, given: "_Row | None", kept: "_Row | None", columns: dict[str, Any] | None = None
     ) -> None:
-        result, row = self.result, given or kept
+        result, row, columns = self.result, given or kept, columns or {}
         assert row is not None
         result.counts[kind] = result.counts.get(kind, 0) + 1
         for name in columns:
             result.columns[name] = result.columns.get(name, 0) + 1
         if len(result.differences) < self._limit:
-            key = dict(row.key)
-            key |= key.pop(OTHER_FIELDS, None) or {}
             values = [side and sorted(filter(None, side.values)) for side in (given, kept)]
             digest = hashlib.blake2b(repr(values).encode(), digest_size=8).hexdigest()
-            result.differences.append(RowDifference(kind, key, columns, digest))
+            result.differences.append(RowDifference(kind, row.flatten_key(), (*columns,), digest, (*columns.values(),)))
 
 
 class _Row(NamedTuple):
     """`values`: from `FieldComparer.spell_column`, for each field that is compared."""
 
     key: dict[str, Any]
-    values: tuple[bytes, ...]
+    values: _Values
+
+    def flatten_key(self) -> dict[str, Any]:
+        key = dict(self.key)
+        return key | (key.pop(OTHER_FIELDS, None) or {})
 
 
-def _remove_rows(rows: Sequence[_Row], counts: Counter[tuple[bytes, ...]]) -> list[_Row]:
+def _remove_rows(rows: Sequence[_Row], counts: Counter[_Values]) -> list[_Row]:
     left, rest = counts.copy(), []
     for row in rows:
         left[row.values] -= 1

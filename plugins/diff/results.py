@@ -12,10 +12,11 @@ class RowDifference(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         kind: "missing": only the source has the row. "extra": only the copy has it. "changed": both have its key, with
-            other values. "duplicate": the copy has one more row with a key of the source.
+            other values. "duplicate": the copy has one more row with a key of the source. If it appends: a row twice.
         key: The fields of the key, with their values in JSON form. All fields if the table has no key.
         columns: The fields that differ in a changed row.
         digest: Of the values on both sides. It stays the same for as long as neither row changes.
+        hashes: For each of `columns`, the hashes of its value in the source and in the copy. Valid in this process.
 
     """
 
@@ -23,6 +24,7 @@ class RowDifference(msgspec.Struct, frozen=True, omit_defaults=True):
     key: dict[str, Any]
     columns: tuple[str, ...] = ()
     digest: str = ""
+    hashes: tuple[tuple[int, int], ...] = ()
 
 
 class ComparisonResult(msgspec.Struct, kw_only=True):
@@ -34,6 +36,8 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
         columns: Field -> in how many changed rows it differs.
         differences: The rows that differ, up to the limit of the comparison.
         kept: The rows that only the copy has, if it `keeps_old_rows`. They are not differences.
+        kept_keys: The keys of the first few of them.
+        superseded: The earlier versions of rows in a copy that appends. They are not differences either.
         missing_columns: The fields of the source for which the copy has no column. Each is a difference.
         substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
             source it applies to. The copy must have the substitute, which is then not a difference.
@@ -46,6 +50,8 @@ class ComparisonResult(msgspec.Struct, kw_only=True):
     columns: dict[str, int] = {}
     differences: list[RowDifference] = []
     kept: int = 0
+    kept_keys: list[dict[str, Any]] = []
+    superseded: int = 0
     missing_columns: list[str] = []
     substitutes: dict[str, int] = {}
 

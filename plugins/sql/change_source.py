@@ -32,7 +32,7 @@ from plugins.sql.database import PLACEHOLDER, Database, RowPage, match_keys
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
-from plugins.sql.selections import read_selection, split_integer_key
+from plugins.sql.selections import count_rows, read_selection, split_integer_key
 from plugins.sql.shards import has_irregular_key, plan_shards
 from plugins.sql.snapshot import SnapshotScan
 from plugins.sql.state import TABLES
@@ -192,6 +192,10 @@ class SqlChangeSource(ChangeSource[OptionsT]):
     async def split_rows(self, stream: str, count: int) -> list[int]:
         async with self.borrow_connection() as db:
             return await split_integer_key(db, await self.describe_relation(db, stream), count)
+
+    async def count_rows(self, stream: str) -> int:
+        async with self.borrow_connection() as db:
+            return await count_rows(db, await self._get_relation(db, stream))
 
     async def _read_snapshot(
         self, table: str, described: Relation, context: CollectContext

@@ -30,6 +30,7 @@ from plugins.sql.constraints import delete_rows
 from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or, match_keys
 from plugins.sql.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
 from plugins.sql.scan import FIRST_ROWS, KeysetScan
+from plugins.sql.selections import count_rows
 from plugins.sql.snapshot import SnapshotScan
 from plugins.sql.state import DELETED_AT, TABLES, TARGETS
 from plugins.sql.writer import (
@@ -112,6 +113,12 @@ class TableCopy(SinkPart):
                     rows = build_table(page.rows, columns) if len(page.rows) >= FIRST_ROWS else None
                     records, rejected = scan.convert_page(page) if rows is None else (Columns(rows), [])
                     yield Batch(self.copy.stream, records, None, None, rejected=rejected, schema=table.schema)
+
+    async def count_rows(self) -> int:
+        if await self.schemas.describe_table(self.name) is None:
+            return 0
+        table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
+        return await count_rows(self.db, table, await self._select_live_rows())
 
     async def _select_live_rows(self) -> list[SqlCondition]:
         columns = await self.schemas.describe_columns(self.name)

@@ -328,6 +328,10 @@ class SqlSink(Sink[SqlSinkOptions]):
                     async for batch in batches:
                         yield batch
 
+    async def count_copy(self, copy: CopyContext) -> int:
+        async with self._open_copy(copy) as table:
+            return 0 if table is None else await table.count_rows()
+
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         await self._ensure_connected(copy.task)  # the state of the task must be complete
         await self.shutdown()  # the pool may have no second connection

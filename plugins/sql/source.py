@@ -48,7 +48,7 @@ from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
 from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
-from plugins.sql.selections import read_selection, split_integer_key
+from plugins.sql.selections import count_rows, read_selection, split_integer_key
 from plugins.sql.shards import (
     INDEX_ORDER,
     IRREGULAR,
@@ -273,6 +273,10 @@ class SqlSource(Source[SqlSourceOptions]):
         return await split_integer_key(
             await self._ensure_connected(), (await self._describe_relations(stream))[0], count
         )
+
+    async def count_rows(self, stream: str) -> int:
+        db = await self._ensure_connected()
+        return sum([await count_rows(db, table) for table in await self._describe_relations(stream)])
 
     async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
         if self.context.legacy:

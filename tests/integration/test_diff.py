@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 
 from collect_node import AsyncClient, ProblemError
@@ -122,7 +123,8 @@ async def test_an_incremental_task_is_compared_after_its_transforms(task: Replic
         "DELETE FROM users WHERE id = 4"
     )
     code, text = await run_command(task, "diff", "users")
-    assert (code, text.splitlines()[0]) == (0, "users   11,999 rows   equal; 2 newer than the last run, 1 kept"), text
+    summary = "users   11,999 rows   equal; 2 newer than the last run, 1 kept only in the sink"
+    assert (code, text.splitlines()[0], text.splitlines()[3]) == (0, summary, "  kept      user_id = 4"), text
     await change_sink(task, "UPDATE users SET email = 'x' WHERE user_id = 9")
     code, text = await run_command(task, "diff", "users", "-o", "jsonl")
     assert (code, [json.loads(line)["key"] for line in text.splitlines()]) == (1, [{"user_id": 9}])
@@ -131,6 +133,42 @@ async def test_an_incremental_task_is_compared_after_its_transforms(task: Replic
     assert len(task.sink.fetch_rows("SELECT email FROM users WHERE user_id = 9")[0]["email"]) > 20
     unknown = await task.client.diff("users", streams=["user"])
     assert (unknown.state, unknown.error) == ("incomplete", "the task has no stream 'user'; it has users")
+
+
+async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replication) -> None:
+    await task.change_source("CREATE TABLE t (id text PRIMARY KEY, v text); INSERT INTO t VALUES ('ann', '1.0')")
+    spec: dict[str, Any] = {"name": "t", "source": {"plugin": "sql", "url": task.source.url, "table": "t"}}
+    await task.client.run(spec | {"sink": [{"plugin": plugin, "path": f"t.{plugin}"} for plugin in ("csv", "jsonl")]})
+    assert (await task.client.diff("t")).state == "equal"
+    await task.change_source("UPDATE t SET v = '1'; INSERT INTO t VALUES ('bob', '')")
+    result = await task.client.diff("t", quick=True)
+    assert [(stream.changed, stream.missing) for stream in result.streams] == [(1, 1), (1, 1)]
+
+    companion = await task.client.get_task(result.companion)
+    with pytest.raises(ProblemError, match="reserved"):
+        await task.client.submit(spec | {"name": companion.name, "sink": {"plugin": "discard"}})
+    await task.client.create_tenant("other", {})
+    assert not await task.client.erase_records("id", ["bob"], tenant="other")
+    assert sum(report.runs for report in await task.client.erase_records("id", ["bob"], task="t")) == 2
+    with pytest.raises(ProblemError, match="not been compared"):
+        await task.client.get_diff("t")
+    assert (await task.client.diff("t")).state == "different"
+
+
+async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Replication) -> None:
+    await task.change_source(f"{BANK}; CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (0, 0)")
+    source, sink = ({"plugin": "sql", "url": base.url, "table": "hot"} for base in (task.source, task.sink))
+    await task.client.run({"name": "hot", "source": source, "sink": sink})
+    await task.change_source("UPDATE hot SET n = 1")
+    async with keep_writing(task):
+        assert list_rows(await task.client.diff("hot")) == {("", "changed", 0, "n")}
+        assert (await task.client.diff("hot", quick=True)).rows == 0  # the servers have counted
+    node = task.mesh.nodes[0]
+    async with aiohttp.ClientSession(headers=node.headers) as session, session.get(f"{node.url}/metrics") as response:
+        metrics = await response.text()
+    totals = [float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_runs_total")]
+    assert sum(totals) == 1
+    assert sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_tasks{")) == 1
 
 
 async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replication) -> None:

@@ -90,8 +90,8 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
         parts = [(shard.key, (await run_job(shard))["position"]) for shard in (await run_job(None))["plans"]]
     streams = sum_results(parts, keys=True)
     return DiffResult(
-        task=spec.name or "", state=choose_state(streams), quick=comparison.quick, repair=comparison.repair,
-        rows=sum(stream.rows for stream in streams), streams=streams,
+        task=spec.name or "", name=spec.source.get("table"), state=choose_state(streams), quick=comparison.quick,
+        repair=comparison.repair, rows=sum(stream.rows for stream in streams), streams=streams,
     )  # fmt: skip
 
 

@@ -10,7 +10,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.plurals import format_count
-from collect_node.schema.diff import DiffResult, StreamDiff, describe_stream_diff
+from collect_node.schema.diff import DiffResult, RowDifference, StreamDiff, describe_stream_diff
 from node.cli.failures import UsageError, choose_exit_code, format_json, sanitize_text
 from node.cli.output import print_result, print_warning
 from node.cli.session import (
@@ -38,7 +38,7 @@ def compare_task(
         RepeatedOption,
         Parameter(name=["--stream", "--table", "-t"], help="A table to compare; by default all. Wildcards work."),
     ] = (),
-    quick: Annotated[Flag, Parameter(help="Compare only the numbers of rows.")] = False,
+    quick: Annotated[Flag, Parameter(help="Compare values only where the numbers of rows differ.")] = False,
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
@@ -134,7 +134,8 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
         ]  # fmt: skip
         print_result(rows, rows, output)
         for label, _, stream in streams:
-            if stream.truncated or stream.error or stream.rejected or (stream.remaining and not stream.differences):
+            is_unlisted = stream.truncated or stream.rejected or stream.kept or stream.unsettled
+            if is_unlisted or stream.error or (stream.remaining and not stream.differences):
                 print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
     if output == "table" and any(result.quick for result in results):
         print("note: values were compared only where the numbers of rows differ")
@@ -158,12 +159,16 @@ def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
         unit = "row " if stream.rows == 1 else "rows"
         yield f"{label:<{label_width}}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"
     for label, stream in streams:
-        if stream.differences or stream.notes:
+        if stream.differences or stream.examples or stream.notes:
             yield from ("", f"{label}:")
-        for row in stream.differences[:SHOWN_ROWS]:
-            key = ", ".join(f"{name} = {format_json(value)}" for name, value in row.key.items())
-            columns = f" ({', '.join(row.columns)})" if row.columns else ""
-            yield f"  {row.kind:<9} {key:.200}{columns}{', repaired' * row.repaired}"
+        yield from map(_format_row, stream.differences[:SHOWN_ROWS])
         if stream.differences and (more := stream.missing + stream.extra + stream.changed - SHOWN_ROWS) > 0:
             yield f"  and {more:,} more; `--last -o jsonl` lists {'the first ones' if stream.truncated else 'them'}"
+        yield from map(_format_row, stream.examples[:SHOWN_ROWS])
         yield from (f"  note: {note}" for note in stream.notes)
+
+
+def _format_row(row: RowDifference) -> str:
+    key = ", ".join(f"{name} = {format_json(value)}" for name, value in row.key.items())
+    columns = f" ({', '.join(row.columns)})" if row.columns else ""
+    return f"  {row.kind:<9} {key:.200}{columns}{', repaired' * row.repaired}"

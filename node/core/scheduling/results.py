@@ -33,6 +33,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.core.scheduling.timing import compute_retry_delay
+from node.spec.companions import is_companion_name
 from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
 from state import merge
@@ -225,7 +226,8 @@ class ResultRecorder:
         shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings)
         shard.max_cursor = merge_reported(shard.max_cursor, report.high)
         shard.at_ms = self.scheduler.wall_ms
-        self.counters.add_progress(task.tenant, before, shard.totals)
+        if not is_companion_name(task.group.name):
+            self.counters.add_progress(task.tenant, before, shard.totals)
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         if run.request.kind == "letters":
@@ -409,7 +411,8 @@ class ResultRecorder:
         self.scheduler.queue_run_fact(task, "r", run.name, fact)
         task.run = None
         task.mark_run_ended(run.name)
-        self.counters.runs[task.tenant, state] += 1
+        if not is_companion_name(task.group.name):
+            self.counters.runs[task.tenant, state] += 1
         self.ended.append(task)
         changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}
         self.scheduler.emit_notice(task, state, run=run.name, error=error or None, **changes)

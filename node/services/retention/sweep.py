@@ -28,7 +28,7 @@ from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.retention.erasure import SinkErasures, call_node_while_alive, describe_remains, find_remains
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
-from node.spec.companions import is_companion
+from node.spec.companions import is_companion, parse_companion_name
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete
@@ -130,6 +130,10 @@ class Sweeper:
         only = parse_task_id(request.task or "")
         for first, tenant, name in self._list_batches(slots) if rules or request.field else ():
             await asyncio.sleep(0)
+            if request.field and (compared := parse_companion_name(name)):
+                if report := await self._erase_comparisons(first, compared, request):
+                    yield report
+                continue
             task = first._replace(group_index=only.group_index) if only else first
             rule = RetentionRule() if request.field else find_retention_rule(rules, tenant, name)
             if (
@@ -197,7 +201,27 @@ class Sweeper:
 
     async def _prune_runs(self, task: TaskId, since_ms: int, result: DeletionReport) -> None:
         reader = TaskReader(self._core, task, read_wall_ms(), self._compactor.read_archived(task.slot, task.batch))
-        names = pruning.find_expired_runs(reader.live_task, since_ms)
+        await self._remove_runs(reader, pruning.find_expired_runs(reader.live_task, since_ms), result)
+
+    async def _erase_comparisons(self, first: TaskId, compared: TaskId, request: SweepRequest) -> DeletionReport | None:
+        """Remove all results of a companion if one has a value. No later comparison needs them."""
+        erasure = Erasure(task="", field=request.field, values=request.values, counted_positions=False)
+        result = DeletionReport(task=str(first), plan=request.plan)
+        try:
+            for companion in self._open_task_readers(first, SweepRequest()):
+                tasks = self._open_task_readers(compared, SweepRequest(task=str(compared)))
+                name, result.tenant = tasks[0].group.name if tasks else None, companion.group.tenant
+                if request.selects_task(compared, result.tenant, name) and find_remains(companion.facts, erasure):
+                    result.name = f"{name or compared} (diff)"
+                    if companion.get_state()[0] in ("running", "pending"):
+                        result.problem = "a comparison is under way; repeat the command when it has ended"
+                    else:
+                        await self._remove_runs(companion, sorted(companion.facts.runs), result)
+        except (Refused, CorruptData, OSError) as error:
+            result.problem = f"the results of its comparisons cannot be erased ({error})"
+        return result if result.runs or result.problem else None
+
+    async def _remove_runs(self, reader: TaskReader, names: list[str], result: DeletionReport) -> None:
         if names and not result.plan:
             facts = pruning.build_summary_facts(reader.live_task, names, self._core.writer)
             self._compactor.restore_batch(reader.id.slot, reader.id.batch)

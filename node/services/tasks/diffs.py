@@ -44,7 +44,7 @@ from state.commands import COMMAND_TYPES, StartRun
 from state.facts import FIRST_RUN, split_shard_key
 
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 503, 507)}
-_COUNTS = ("rows", "sink_rows", "missing", "extra", "changed", "repaired", "newer", "kept", "unsettled", "rejected")
+_COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.type is int and field.name != "sink"]
 
 
 class DiffBody(RequestBody):
@@ -128,9 +128,8 @@ class TaskDiffs:
         companion = find_companion(store, task, REQUESTED)
         if companion is None or not _find_started_run(companion, call.key):
             if companion is not None and companion.get_state()[0] not in TERMINAL:
-                raise build_refusal(
-                    409, "running", "another comparison of the task is running; wait until it has ended"
-                )
+                remedy = f"wait until it has ended, or run `collect task cancel {companion.id}`"
+                raise build_refusal(409, "running", f"another comparison of the task is running; {remedy}")
             spec = build_companion(task.effective.current, comparison, REQUESTED, call.rate)
             await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
             companion = find_companion(store, task, REQUESTED)
@@ -296,5 +295,6 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
         setattr(total, name, getattr(total, name) + getattr(part, name))
     total.columns = dict(Counter(total.columns) + Counter(part.columns))
     total.differences += part.differences if keys else []
+    total.examples += part.examples if keys else []
     total.notes = [*dict.fromkeys([*total.notes, *part.notes])]
     total.truncated, total.error = total.truncated or part.truncated, total.error or part.error

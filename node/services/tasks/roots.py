@@ -9,6 +9,7 @@ from node.execution.roots import split_root
 from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
+from node.spec.companions import is_companion
 from node.spec.plugins import KINDS, RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from plugins.option_decoding import decode_options
@@ -60,7 +61,8 @@ class TaskRoots:
         return not shared and any(view != fingerprint for view in views)
 
     def _list_root_names(self, spec: TaskSpec) -> set[str]:
-        return {split_root(path)[0] for path in list_plugin_paths(self._registry, spec)}
+        paths = () if is_companion(spec) else list_plugin_paths(self._registry, spec)  # its source has a further option
+        return {split_root(path)[0] for path in paths}
 
 
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:

@@ -83,6 +83,23 @@ async def test_rows_without_a_key_are_multisets() -> None:
         assert Counter(tuple(row.key.values()) for row in result.differences if row.kind == kind) == expected
 
 
+@pytest.mark.usefixtures("small_memory")
+@pytest.mark.parametrize("key", [["b"], []])
+@pytest.mark.parametrize("is_shuffled", [False, True])
+async def test_a_row_that_was_appended_twice_is_a_difference(key: list[str], is_shuffled: bool) -> None:
+    chance = random.Random(1)
+    source: list[Record] = [{"a": "", "b": b, "x": "new", "y": ""} for b in range(900)]
+    old, unknown = [row | {"x": "old"} for row in source[::100]], source[0] | {"b": -1}
+    stored = [*old, *source, source[5], source[800], old[1], unknown]
+    chance.shuffle(stored if is_shuffled else [])
+    for repeats_rows, twice in ((False, [5, 100, 800]), (True, [])):
+        copy = StoredCopy(schema=SCHEMA, has_columns=True, keeps_old_rows=True, repeats_rows=repeats_rows)
+        result = await compare_batches(cut_batches(source, chance), cut_batches(stored, chance), copy, key)
+        assert sorted((row.kind, row.key["b"]) for row in result.differences) == [("duplicate", b) for b in twice]
+        assert result.kept + result.superseded + len(twice) == len(stored) - len(source)
+        assert not key or result.kept_keys == [{"b": -1}]
+
+
 async def compare_values(
     field: Field, first: Any, column: Field | None, second: Any, key: str = "id", **traits: Any
 ) -> ComparisonResult:

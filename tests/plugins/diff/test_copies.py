@@ -112,7 +112,7 @@ async def test_only_published_files_count(bucket: Files, folder: Path, plugin: s
     assert summarize(await route.compare()) == {("changed", 2, "v")}
     await route.copy()
     result = await route.compare()
-    assert (result.is_equal, result.kept) == (True, 2)
+    assert (summarize(result), result.superseded, result.kept) == ({("duplicate", 1)}, 1, 0)
 
 
 @pytest.mark.parametrize("plugin", ["parquet", "csv", "jsonl"])
