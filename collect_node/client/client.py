@@ -419,7 +419,7 @@ class AsyncClient(Connection):
 
         Args:
             ref: The task.
-            quick: Compare only the numbers of rows.
+            quick: Compare values only where the numbers of rows differ.
             repair: Rewrite the rows that differ.
             streams: Compare only these tables. Wildcards are allowed.
             rate: The most rows to read from the source, such as "50000/s".

@@ -376,7 +376,11 @@ def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) ->
     if "connection_string" not in credential:
         account = "" if "@" in url else get("AZURE_STORAGE_ACCOUNT") or get("AZURE_STORAGE_ACCOUNT_NAME")
         endpoint = get("AZURE_STORAGE_SERVICE_ENDPOINT") or get("AZURE_STORAGE_ENDPOINT")
-        return {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value} | credential | given
+        return (
+            {name: value for name, value in (("account", account), ("endpoint", endpoint)) if value}
+            | credential
+            | given
+        )
     try:
         azure = Azure(connection_string=credential["connection_string"]).resolve_account(url)
     except InvalidOption as error:

@@ -164,7 +164,8 @@ async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Re
         assert list_rows(await task.client.diff("hot")) == {("", "changed", 0, "n")}
         assert (await task.client.diff("hot", quick=True)).rows == 0  # the servers have counted
     node = task.mesh.nodes[0]
-    async with aiohttp.ClientSession(headers=node.headers) as session, session.get(f"{node.url}/metrics") as response:
+    headers = {"Authorization": f"Bearer {(node.data / 'api.token').read_text().strip()}"}
+    async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers) as response:
         metrics = await response.text()
     totals = [float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_runs_total")]
     assert sum(totals) == 1

@@ -58,3 +58,23 @@ async def test_mirrors_of_other_databases_are_repaired(mariadb: str, mongodb: st
             assert result.state == "repaired", result
             assert list_rows(result) == {("t", "missing", 1), ("t", "changed", 3, "v")}
             assert (await client.diff(name)).state == "equal"
+
+
+async def test_a_mirror_of_mysql_in_mongodb_is_repaired(mysql8: str, mongodb: str, tmp_path: Path) -> None:
+    shop, mesh = ScratchDatabase(mysql8), Mesh(tmp_path, ["a"])
+    shop.run(
+        "CREATE TABLE t (id int PRIMARY KEY, price decimal(9,2), seen datetime(6), v json)",
+        """INSERT INTO t VALUES (1, 1.5, now(6), '{"a": 1.0}'), (2, 2, now(6), '[]'), (3, NULL, NULL, NULL)""",
+    )
+    source = {"plugin": "mysql-changes", "url": shop.url, "idle_timeout": 0.1}
+    sink = {"plugin": "mongodb", "url": f"{mongodb}/{shop.name}", "collection": "{stream}", "on_delete": "delete"}
+    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
+    async with mesh, AsyncClient(mesh.nodes[0].url) as client:
+        await client.run({"name": "shop", "mode": "incremental", "source": source, "sink": sink})
+        assert (result := await client.diff("shop", quick=True)).state == "equal", result
+        with MongoClient[dict[str, object]](mongodb) as mongo:
+            mongo[shop.name].t.update_one({"id": 1}, {"$set": {"id": 4}})
+            mongo[shop.name].t.update_one({"id": 3}, {"$set": {"price": 0}})
+        result = await client.diff("shop", repair=True)
+        assert list_rows(result) == {("t", "missing", 1), ("t", "extra", 4), ("t", "changed", 3, "price")}, result
+        assert [result.state, (await client.diff("shop")).state] == ["repaired", "equal"]
