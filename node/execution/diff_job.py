@@ -211,7 +211,8 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
     task, spec = subject.task, rows.plugins.spec
     if result.rejected:
         yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
-    if result.remaining and (letters := task.dead_letters.get(rows.context.stream, task.dead_letters.get("", 0))):
+    names = {"", result.name, rows.context.stream} if result.name else task.dead_letters
+    if result.remaining and (letters := sum(task.dead_letters.get(name, 0) for name in names)):
         yield f"it has {format_count(letters, 'dead letter')}, which may explain differences; see `collect task errors`"
     if result.remaining > result.rejected and spec.incremental is None:
         if not rows.plugins.captures_changes:

@@ -21,7 +21,7 @@ from tests.integration.test_postgresql_changes import (
     generate_transaction,
     start_replication,
 )
-from tests.scenarios.mesh import wait_until
+from tests.scenarios.mesh import wait_for_end, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"
@@ -170,6 +170,18 @@ async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Re
     totals = [float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_runs_total")]
     assert sum(totals) == 1
     assert sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_tasks{")) == 1
+
+
+async def test_dead_letters_are_named_as_a_cause(task: Replication) -> None:
+    await task.change_source("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
+    await change_sink(task, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 2))")
+    source, sink = ({"plugin": "sql", "url": base.url, "table": "t"} for base in (task.source, task.sink))
+    await wait_for_end(
+        task.mesh.nodes[0], (await task.client.submit_task({"name": "t", "source": source, "sink": sink})).id
+    )
+    (stream,) = (await task.client.diff("t", repair=True)).streams
+    assert (stream.missing, stream.repaired) == (1, 0)
+    assert any("it has 1 dead letter" in note for note in stream.notes), stream
 
 
 async def test_a_schedule_raises_an_alert_and_results_are_bounded(task: Replication) -> None:
