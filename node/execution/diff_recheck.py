@@ -151,11 +151,11 @@ class RowChecker:
                 confirmed += pending.pop(row).differences
         for candidate in pending.values():
             stale = tuple(sorted({name for name, _, _ in candidate.stale}))
-            for found in candidate.differences:
-                if found.kind == "changed" and stale:
-                    confirmed.append(replace(found, columns=stale, hashes=()))
+            for difference in candidate.differences:
+                if difference.kind == "changed" and stale:
+                    confirmed.append(replace(difference, columns=stale, hashes=()))
                 else:  # no change of the source explains a duplicate
-                    (confirmed if found.kind == "duplicate" else unsettled).append(found)
+                    (confirmed if difference.kind == "duplicate" else unsettled).append(difference)
         return confirmed, unsettled
 
     async def _watch_candidates(self, pending: dict[bytes, _Candidate]) -> None:

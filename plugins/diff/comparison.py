@@ -263,8 +263,8 @@ class _Comparison:
             if first != second and (name := self._layout.comparers[index].name) != OTHER_FIELDS:
                 pairs[name] = first, second
             elif first != second:
-                one, other = (from_json(text[1:] or b"{}") for text in (first, second))
-                pairs |= {at: (spell_json(one.get(at)), spell_json(other.get(at))) for at in one | other}
+                own, copied = (from_json(text[1:] or b"{}") for text in (first, second))
+                pairs |= {at: (spell_json(own.get(at)), spell_json(copied.get(at))) for at in own | copied}
         return {name: (hash(first), hash(second)) for name, (first, second) in pairs.items() if first != second}
 
     def _add_difference(
