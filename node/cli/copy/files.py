@@ -149,12 +149,15 @@ def detect_member_format(address: str) -> str:
         raise UsageError(
             f"source {address}: the archive cannot be read ({getattr(error, 'strerror', '') or error})"
         ) from None
-    found = {addresses.SUFFIXES.get(addresses.split_suffix(member.name)[0], "") for member in members} - {"", "sqlite"}
-    if len(found) > 1:
+    formats = {addresses.SUFFIXES.get(addresses.split_suffix(member.name)[0], "") for member in members} - {
+        "",
+        *addresses.DATABASE_FILES,
+    }
+    if len(formats) > 1:
         raise UsageError(
-            f"source {address}: it has files of the formats {', '.join(sorted(found))}; choose one with --source-format"
+            f"source {address}: it has files of the formats {', '.join(sorted(formats))}; choose one with --source-format"
         )
-    return next(iter(found), "")
+    return next(iter(formats), "")
 
 
 def spool_input(address: str, file: Path) -> str:

@@ -234,10 +234,8 @@ class ExcelReader(SequenceReader):
         """Apply the option `null`, and turn whole numbers into integers. A workbook has only floats."""
         nulls = self._nulls
         return [
-            (int(cell) if cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER else cell)
-            if type(cell) is float
-            else (None if cell in nulls else cell)
-            for cell in row
+            int(cell) if type(cell) is float and cell.is_integer() and abs(cell) <= MAX_EXACT_INTEGER else cell
+            for cell in [None if cell in nulls else cell for cell in row]
         ]
 
     def _read_items(self, start: int) -> Items:
@@ -314,6 +312,9 @@ class ExcelSource(SequenceSource[ExcelOptions]):
             self.options = _StreamOptions(**asdict(given) | {"sheet": stream, "stream": stream})
         else:
             self.options = given
+
+    def _discover_schema(self) -> Schema:
+        return self._infer_schema([Segment(file) for file in list_inputs(self._location, self._input_options)])
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         """Merge the types of the workbooks. Each knows its own from all its cells."""

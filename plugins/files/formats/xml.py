@@ -99,15 +99,15 @@ def detect_record_path(root: Element, name: str) -> str:
         raise Permanent(f"{name}: this is a web page; perhaps the address asks for a login now", code="format")
     level, only = [root], root
     while level:
-        found = {path: None for parent in level for path in _list_record_candidates(parent)}
-        if len(found) > 1:
+        candidates = {path: None for parent in level for path in _list_record_candidates(parent)}
+        if len(candidates) > 1:
             raise Permanent(
                 f"{name}: it is not clear which element makes a record; set the option records to one of "
-                f"{', '.join(list(found)[:MAX_REPORTED_NAMES])}",
+                f"{', '.join(list(candidates)[:MAX_REPORTED_NAMES])}",
                 code="records",
             )
-        if found:
-            return next(iter(found))
+        if candidates:
+            return next(iter(candidates))
         level = [child for parent in level for child in parent]
     while len(only) == 1 and (len(only[0]) or only[0].attrib):
         only = only[0]
@@ -204,7 +204,7 @@ class XmlReader(SequenceReader):
 
     def _read_elements(self) -> Iterator[tuple[Element, int]]:
         """Yield each record element, or the reason why an element is left out."""
-        record, paths, others, found = None, [""], dict[str, None](), False
+        record, paths, others, has_records = None, [""], dict[str, None](), False
         elements = pending = size = 0
         for events in parse_blocks(self._input_file):
             for event, element in events:
@@ -221,14 +221,14 @@ class XmlReader(SequenceReader):
                     elif parent is not None and (element.attrib or (element.text or "").strip()):
                         others |= {path: None} if len(others) < MAX_REPORTED_NAMES else {}
                         yield f"{path if path in others else 'an element'} is outside the records", 20
-                    found, record, pending, size = found or record is not None, None, 0, 0
+                    has_records, record, pending, size = has_records or record is not None, None, 0, 0
                     while parent is not None and element.getprevious() is not None:
                         del parent[0]
             pending, size = pending + BLOCK_BYTES, pending
             if pending > MAX_LINE_BYTES or elements > 2 * MAX_RECORD_ELEMENTS:
                 problem = f"{paths[-1]} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
                 raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")
-        if others and not found:
+        if others and not has_records:
             problem = f"there is no element {self.options.records!r}; correct the option records"
             raise Permanent(f"{self._name}: {problem}; there is: {', '.join(others)}", code="records")
 

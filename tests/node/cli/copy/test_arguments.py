@@ -1,6 +1,7 @@
 """Addresses and options become the right task."""
 
 import shlex
+import tarfile
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,9 @@ from tests.docs.blocks import DOCS, read_commands
     [
         ("a/b.CSV.gz", {"plugin": "csv", "path": "a/b.CSV.gz"}),
         ("b.tsv", {"plugin": "csv", "path": "b.tsv", "delimiter": "\t"}),
+        ("a.XLSB", {"plugin": "excel", "path": "a.XLSB"}),
+        ("a.avro.tar.zst", {"plugin": "avro", "path": "a.avro.tar.zst"}),
+        ("a.xml.zst", {"plugin": "xml", "path": "a.xml.zst"}),
         ("shop.db", {"plugin": "sql", "path": "shop.db"}),
         ("sqlite:////srv/shop", {"plugin": "sql", "path": "/srv/shop"}),
         ("s3://b/*.parquet", {"plugin": "parquet", "path": "s3://b/*.parquet"}),
@@ -66,6 +70,22 @@ def test_each_example_of_the_documentation_is_a_valid_task(line: str, monkeypatc
         return
     assert run_command([*words, *([] if "--save" in words else ["--save", "shop.toml"])]) == 0
     assert tomllib.loads(Path("shop.toml").read_text())["source"]
+
+
+@pytest.mark.parametrize(
+    ("line", "sheet"), [("a.xlsx lake/", None), ("a.xlsx b.csv", ""), ("a.tgz b.db --table Orders", "Orders")]
+)
+def test_the_sink_decides_between_one_sheet_and_all(
+    line: str, sheet: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    Path("a.xlsx").write_bytes(b"PK\x03\x04")
+    with tarfile.open("a.tgz", "w:gz") as archive:
+        archive.add("a.xlsx")
+    assert run_command(["copy", *line.split(), "--save", "t.toml"]) == 0
+    source = tomllib.loads(Path("t.toml").read_text())["source"]
+    assert (source["plugin"], source.get("sheet")) == ("excel", sheet)
 
 
 def test_a_saved_task_has_no_credentials(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
