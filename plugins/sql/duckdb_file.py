@@ -11,6 +11,7 @@ The instance can open this file and its log, and nothing else: no other file, no
 import contextlib
 import os
 import re
+import tempfile
 import threading
 import time
 import weakref
@@ -110,8 +111,8 @@ class SharedFile:
             if Path(name).resolve() != Path(name):  # DuckDB takes no descriptor, and follows links
                 self._close_instance()
                 raise Permanent(f"{Path(name).name} is a link, or lies behind one; use the file itself", code="path")
-        if writes:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
+        if writes and not self.path.exists():
+            self._create_file()
         try:
             options = "TYPE duckdb" if writes else "TYPE duckdb, READ_ONLY"
             db.execute(f"ATTACH {quote_text(str(self.path))} AS {self._quoted} ({options}); USE {self._quoted}")
@@ -122,6 +123,17 @@ class SharedFile:
             raise FileLocked(_describe_holder(str(error))) from None
         self._writable, self._attached_at = writes, time.monotonic()
         threading.Thread(target=self._detach_when_idle, args=[self._attached_at], daemon=True).start()
+
+    def _create_file(self) -> None:
+        """Let the file appear with its header. DuckDB refuses an empty one, which a crash or a race could leave."""
+        import duckdb
+
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        if not Path(f"{self.path}.wal").exists():  # the log of a deleted file; DuckDB removes it if it creates the file
+            with tempfile.TemporaryDirectory(prefix=".collect-", dir=self.path.parent) as folder:
+                duckdb.connect(new := Path(folder, "new.duckdb"), config=_CONFIG).close()
+                with contextlib.suppress(OSError):  # another process was faster, or there are no hard links here
+                    os.link(new, self.path)
 
     def _detach_when_idle(self, attached_at: float) -> None:
         while self._writable is not None and self._attached_at == attached_at:

@@ -229,6 +229,10 @@ class Session:
 
     def _translate_error(self, error: Exception) -> CollectError:
         kind, message = type(error).__name__, strip_query_wrapper(str(error)).partition("\n\nLINE ")[0]
+        if isinstance(error, OSError) and (named := re.match(r"([\w ]+) Error: ", message)):  # through Arrow's reader
+            kind = {"INTERRUPT": "Interrupt", "IO": "IO"}.get(named[1], named[1].title().replace(" ", "")) + "Exception"
+        elif isinstance(error, OSError):
+            kind = "IOException"
         text = f"{self._label}: {' '.join(message.replace(str(self.file.path), self._label).split())}"
         self._needs_reset |= kind not in (*_CODES, "CatalogException", "BinderException") and self._db is not None
         if "No space left" in text:
@@ -241,7 +245,7 @@ class Session:
             return Permanent(text, code="source-missing")
         if self._db is None:
             return Permanent(f"{text}; check that it is a DuckDB file, and its permissions", code="unusable")
-        if kind in ("IOException", "FatalException", "OutOfMemoryException") or isinstance(error, OSError):
+        if kind in ("IOException", "FatalException", "OutOfMemoryException"):
             return Retryable(text, code="io")
         return Permanent(text, code=_CODES.get(kind, "query") if self._writes else "query")
 

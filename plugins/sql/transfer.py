@@ -103,8 +103,8 @@ class RowTransfer:
                 changes.append(column)
             elif field not in fixed and name not in self._redefined:
                 # A column of integers that gets fractions becomes a float, or text if no number can hold both.
-                has_fractions = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
-                is_wider = has_fractions or types.widen_type(old.value_type, column.type) == column.type
+                is_mixed = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
+                is_wider = is_mixed or types.widen_type(old.value_type, column.type) == column.type
                 nullable = old.nullable or (column.nullable and field not in await self._list_key_fields(name))
                 new = replace(column if is_wider else old.field, name=old.name, nullable=nullable)
                 changes += [new] if (new.native, new.nullable) != (old.native, old.nullable) else []

@@ -4,14 +4,18 @@ To prove another sink, add an entry to `DESTINATIONS`.
 """
 
 import asyncio
+import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import psutil
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
+from tests.plugins.databases import query_file
 from tests.plugins.lakes.formats import read_delta
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
@@ -40,6 +44,11 @@ class Destination(NamedTuple):
     freezes: bool = True
 
 
+def read_duckdb(root: Path) -> pa.Table:
+    query_file(root / "out.duckdb", f"COPY t TO '{root / 'read.parquet'}'")
+    return pq.read_table(root / "read.parquet")
+
+
 DESTINATIONS = {
     "delta": Destination(
         {"plugin": "delta", "path": "out", "partition": ["origin"]}, lambda root: read_delta(root, "out")
@@ -47,6 +56,7 @@ DESTINATIONS = {
     "delta-upsert": Destination(
         {"plugin": "delta", "path": "out", "mode": "upsert", "key": KEY}, lambda root: read_delta(root, "out")
     ),
+    "duckdb": Destination({"plugin": "sql", "path": "out.duckdb", "table": "t"}, read_duckdb, freezes=False),
 }
 
 
@@ -74,3 +84,37 @@ async def test_each_flight_is_stored_once_with_one_node_killed_and_one_frozen(tm
         for node in (survivor, frozen):
             assert (await wait_for_end(node, task, 300)).state == "succeeded"
         flights.check_rows(destination.read(mesh.root), flights.read_table())
+
+
+def find_lock_holder(file: Path) -> int | None:
+    lock = re.search(rf"WRITE (\d+) \w+:\w+:{file.stat().st_ino} ", Path("/proc/locks").read_text())
+    return int(lock[1]) if lock else None
+
+
+async def test_the_writers_of_duckdb_wait_for_a_frozen_one(tmp_path: Path) -> None:
+    flights.copy_source(tmp_path / "root")
+    async with Mesh(tmp_path) as mesh:
+        spec = {**flights.make_spec(rate=15_000), "sink": DESTINATIONS["duckdb"].sink | {"key": KEY}}
+        task, file = (await submit_task(mesh.nodes[0], spec)).id, mesh.root / "out.duckdb"
+        await wait_for_records(mesh.nodes[0], task, 1)
+        while True:
+            if holder := find_lock_holder(file):
+                [frozen] = [
+                    node for node in mesh.nodes if node.pid in (at.pid for at in psutil.Process(holder).parents())
+                ]
+                frozen.send_signal(signal.SIGSTOP, workers=True)
+                await asyncio.sleep(0.2)
+                if find_lock_holder(file) == holder:
+                    break
+                frozen.send_signal(signal.SIGCONT, workers=True)
+            await asyncio.sleep(0.01)
+        other = next(node for node in mesh.nodes if node is not frozen)
+        async with other.open_client() as client:
+
+            async def is_named() -> bool:
+                return re.search(rf"suspended process .*PID {holder}", str(await client.list_alerts())) is not None
+
+            await wait_until(is_named, "an alert names the frozen writer", 120)
+        frozen.send_signal(signal.SIGCONT, workers=True)
+        assert (await wait_for_end(other, task, 300)).state == "succeeded"
+        flights.check_rows(read_duckdb(mesh.root), flights.read_table())

@@ -157,6 +157,20 @@ async def test_values_from_the_log_equal_those_of_the_table(task: Replication) -
     assert task.list_differences() == []
 
 
+async def test_duckdb_finds_rows_by_values_of_all_types(task: Replication) -> None:
+    held = {name: [at for at in values if (name, at) != ("int[]", "{{1},{2}}")] for name, values in TYPES.items()}
+    columns = ", ".join(f"c{index} {name}" for index, name in enumerate(held))
+    rows = [", ".join(f"'{values[min(n, len(values) - 1)]}'" for values in held.values()) for n in range(2)]
+    await task.run_task(
+        f"CREATE TYPE mood AS ENUM ('sad'); CREATE TABLE t ({columns}); ALTER TABLE t REPLICA IDENTITY FULL; "
+        f"INSERT INTO t VALUES ({rows[0]}), ({rows[1]}), ({rows[1]})",
+        sink={"plugin": "sql", "path": "m.duckdb", "table": "{stream}", "on_delete": "delete"},
+    )
+    await task.run_task("UPDATE t SET c0 = false WHERE ctid <> (SELECT max(ctid) FROM t)")
+    copied = query_file(task.mesh.root / "m.duckdb", "SELECT c0, c16::text, c22 FROM t ORDER BY c0")
+    assert copied == [(flag, "1 month -2 days 00:00:01.5", [1, None]) for flag in (False, False, True)]
+
+
 @pytest.mark.parametrize("system", ["mariadb", "sqlite", "duckdb"])
 async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.FixtureRequest, system: str) -> None:
     other = ScratchDatabase(request.getfixturevalue(system)) if system == "mariadb" else None
