@@ -76,7 +76,7 @@ async def test_the_network_rules_hold(base: ScratchDatabase) -> None:
     ("options", "message"),
     [
         ({"table": "t"}, "url: is missing"),
-        ({"url": "oracle://h/d", "table": "t"}, "url: must begin with mysql://, postgresql:// or sqlite:"),
+        ({"url": "oracle://h/d", "table": "t"}, "url: must begin with duckdb:, mysql://, postgresql://"),
         ({"url": "mysql://u:secret@h/d", "table": "t"}, "password: is part of the URL"),
         ({"url": "mysql://h/d#x", "table": "t"}, "url: must have the form"),
         ({"url": "mysql://h:port/d", "table": "t"}, "url: must have the form"),
