@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectRequest, ShardPlan
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from plugins.sql.batches import BatchReader
-from plugins.sql.database import Database, SqlCondition, join_and, match_keys
+from plugins.sql.database import Database, SqlCondition, match_keys
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
 from plugins.sql.shards import has_irregular_key, plan_shards
@@ -22,11 +22,7 @@ def _is_ordered_by_primary_key(table: Relation) -> bool:
 
 async def count_rows(db: Database, table: Relation, conditions: Sequence[SqlCondition] = ()) -> int:
     """Let the server count the rows that fulfil the conditions."""
-    where = join_and(conditions)
-    statement = f"SELECT count(*) FROM {table.source} WHERE {where.text}"  # noqa: S608 -- it is quoted
-    async with db.transaction(read_only=True):
-        [[count]] = await db.fetch_rows(statement, *where.values)
-    return int(count)
+    return await KeysetScan(db, table, table.order, conditions).count_rows()
 
 
 async def split_integer_key(db: Database, table: Relation, count: int) -> list[int]:
