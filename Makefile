@@ -113,7 +113,7 @@ fuzz: $(VENV)/ready
 	for target in $$($(BIN)/python -m tests.fuzz.targets); do \
 		$(BIN)/python -m tests.fuzz.guided $$target --seconds $(FUZZ_SECONDS) || exit 1; done
 
-bench: $(VENV)/ready $(if $(filter peers movers,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter copy-start,$(ONLY)),$(MOVERS)/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
+bench: $(VENV)/ready $(if $(filter peers movers,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter movers,$(ONLY)),.venv-clickhouse/ready) $(if $(filter copy-start,$(ONLY)),$(MOVERS)/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
 	PYTHONHASHSEED=0 $(if $(filter anomalies,$(ONLY)),PYTHONPATH=$(VENV)/series) \
 		$(BIN)/python -m tests.bench $(if $(AGAINST),--against $(AGAINST)) $(if $(ONLY),--only $(ONLY)) $(ARGS)
 
@@ -142,12 +142,14 @@ dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation --wheel --outdir dist collect_node
 	cd dist && sha256sum *.whl *.tar.gz | tee SHA256SUMS
 
-connectors: $(VENV)/ready
-	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py tests/connectors/warehouses.py $(PYTEST_ARGS)
+connectors: $(VENV)/ready .venv-clickhouse/ready
+	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py tests/connectors/warehouses.py \
+		tests/connectors/clickhouse.py tests/connectors/clickhouse_nodes.py $(PYTEST_ARGS)
 
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster
-.venv-airflow/ready .venv-dagster/ready:
+.venv-clickhouse/ready: TOOL = chdb-core~=26.11
+.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready:
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check '$(TOOL)'
 	@touch $@

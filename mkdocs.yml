@@ -95,6 +95,7 @@ nav:
           - XML: plugins/xml.md
           - Avro: plugins/avro.md
           - Lines of text: plugins/lines.md
+          - ClickHouse: plugins/clickhouse.md
           - MongoDB: plugins/mongodb.md
           - Redis: plugins/redis.md
           - RabbitMQ: plugins/rabbitmq.md

@@ -2,6 +2,7 @@
 
     bridges/     sources and sinks that run other programs: Singer, Airbyte, JSON lines
     changes/     change data capture: what the sources for the logs of all databases share
+    clickhouse/  a source and a sink for ClickHouse
     diff/        compares the rows of a source with their copy in a sink, and repairs them
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
     http/        a source for REST APIs, and a sink for webhooks

@@ -44,7 +44,7 @@ LAYERS = {
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
-        "python_calamine", "sqlalchemy", "jwt",
+        "python_calamine", "sqlalchemy", "jwt", "urllib3",
     ),
     "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (

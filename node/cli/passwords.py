@@ -29,6 +29,7 @@ MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/m
 PASSWORD_SOURCES = {
     **dict.fromkeys(("postgresql", "postgres"), "PGPASSWORD or ~/.pgpass"),
     **dict.fromkeys(("mysql", "mariadb"), "MYSQL_PWD or ~/.my.cnf"),
+    **dict.fromkeys(("clickhouse", "clickhouses"), "CLICKHOUSE_PASSWORD or ~/.netrc"),
     **dict.fromkeys(("mongodb", "mongodb+srv"), "MONGODB_PASSWORD or ~/.netrc"),
     **dict.fromkeys(("redis", "rediss"), "REDISCLI_AUTH or ~/.netrc"),
     **dict.fromkeys(("amqp", "amqps"), "RABBITMQ_PASSWORD or ~/.netrc"),

@@ -17,6 +17,7 @@ DATABASE_FILES = ("sqlite", "duckdb")
 """The databases that are files. Each name is a format and a scheme."""
 SCHEMES = {
     **dict.fromkeys(("postgresql", "postgres", "mysql", "mariadb", *DATABASE_FILES), "sql"),
+    **dict.fromkeys(("clickhouse", "clickhouses"), "clickhouse"),
     **dict.fromkeys(("mongodb", "mongodb+srv"), "mongodb"),
     **dict.fromkeys(("redis", "rediss"), "redis"),
     **dict.fromkeys(("amqp", "amqps"), "rabbitmq"),

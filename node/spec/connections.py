@@ -36,6 +36,7 @@ MAX_BYTES = 60_000
 """Bytes of a connection as JSON, with its certificates and keys."""
 DEFAULT_PORTS = {
     "postgresql": 5432, "postgres": 5432, "mysql": 3306, "mariadb": 3306, "mongodb": 27017, "mongodb+srv": 0,
+    "clickhouse": 8123, "clickhouses": 8443,
     "redis": 6379, "rediss": 6379, "amqp": 5672, "amqps": 5671, "http": 80, "https": 443, "sftp": 22,
 }  # fmt: skip
 BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)

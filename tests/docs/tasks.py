@@ -34,7 +34,9 @@ TASKS = {
 }
 WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
 """`make connectors` installs their programs and runs them."""
-WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)}
+WITH_CLICKHOUSE = {name for name, text in TASKS.items() if 'plugin = "clickhouse"' in text}
+"""`make connectors` installs its engine and runs them."""
+WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)} - WITH_CLICKHOUSE
 SECRETS = frozenset(re.findall(r'secret = "(\w+)"', "".join(TASKS.values())))
 
 

@@ -15,6 +15,7 @@ from tests.docs import shop
 from tests.docs.blocks import DOCS, GUIDES, PLUGIN, read_blocks, read_node_configs
 from tests.docs.tasks import (
     TASKS,
+    WITH_CLICKHOUSE,
     WITH_CONNECTORS,
     WITH_SERVERS,
     backup_drill_succeeds,
@@ -72,7 +73,7 @@ async def test_the_example_tasks_for_files_and_the_web_collect_records(tmp_path:
     mesh.nodes[0].tree = tmp_path / "packages"
     with mesh.config.open("a") as config:
         config.write('[exec.programs]\norders = ["python3", "./root/orders.py"]\n')
-    await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS, {})
+    await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS - WITH_CLICKHOUSE, {})
 
 
 async def test_the_example_tasks_for_servers_collect_records(

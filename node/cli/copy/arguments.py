@@ -29,6 +29,7 @@ from plugins.registry import Registry
 Table = dict[str, Any]
 TABLE_OPTIONS = {
     "sql": "table", "postgresql-changes": "table", "mysql-changes": "table",
+    "clickhouse": "table",
     "mongodb": "collection", "mongodb-changes": "collection",
 }  # fmt: skip
 """Plugin -> its option that names a table."""
@@ -240,7 +241,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
         return tables[0]
-    if option == "table":
+    if option == "table" and source["plugin"] != "clickhouse":
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
         source |= {"schema": schema, "exclude": ["_collect_*"]}

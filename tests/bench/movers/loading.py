@@ -6,6 +6,9 @@ entry to `LOADS`.
 """
 
 import asyncio
+import atexit
+import contextlib
+import functools
 import importlib.metadata
 import tempfile
 import time
@@ -13,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import clickhouse_connect
 import duckdb
 import msgspec
 import pyarrow as pa
@@ -20,6 +24,8 @@ import pyarrow as pa
 from collect_node.plugin import Batch, Checkpoint, Columns, RunSummary, Sink, SinkContext
 from collect_node.plugin.arrow import from_arrow_schema
 from collect_node.plugin.testing import FIRST_RUN, TASK_ID, FolderRoots, make_context
+from plugins.clickhouse.columns import format_column
+from tests.connectors.clickhouse_server import Database, run_clickhouse
 
 MAX_RATIO = 1.5
 BATCH_ROWS = 20_000
@@ -56,7 +62,32 @@ def _count_duckdb_rows(folder: Path) -> int:
         return len(db.table("t"))
 
 
+@functools.cache
+def start_clickhouse() -> int:
+    """Start the engine until the process ends. Its CPU time is not part of the figures."""
+    atexit.register((stack := contextlib.ExitStack()).close)
+    return stack.enter_context(run_clickhouse(Path(stack.enter_context(tempfile.TemporaryDirectory()))))
+
+
+@functools.cache
+def create_clickhouse_database(_: Path) -> Database:
+    return Database(start_clickhouse())
+
+
+def insert_into_clickhouse(folder: Path, table: pa.Table) -> None:
+    columns = ", ".join(format_column(field) for field in from_arrow_schema(table.schema).fields)
+    (db := create_clickhouse_database(folder)).execute(f"CREATE TABLE t ({columns}) ENGINE = MergeTree ORDER BY ()")
+    with clickhouse_connect.get_client(dsn=db.url, username="default") as client:
+        client.insert_arrow("t", table)
+
+
 LOADS: dict[str, Load] = {
+    "clickhouse": Load(
+        "clickhouse",
+        lambda folder: {"url": create_clickhouse_database(folder).url, "table": "t"},
+        insert_into_clickhouse,
+        lambda folder: int(create_clickhouse_database(folder).execute("SELECT count() FROM t")),
+    ),
     "duckdb": Load("sql", lambda _: {"path": "t.duckdb", "table": "t"}, _load_duckdb, _count_duckdb_rows),
 }
 

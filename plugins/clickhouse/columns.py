@@ -1,0 +1,144 @@
+"""Maps types to the columns of ClickHouse and back, and describes tables.
+
+Where several types share a column type, such as text and binary, the comment of the column names the type.
+"""
+# ruff: noqa: S608 -- names and texts are quoted
+
+import re
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Schema, Type, parse_type, types
+from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
+
+MARK = "collect-node"
+"""The comment of the tables that the sink has created, and the start of its comments on columns."""
+_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
+_NUMBERS = {
+    "boolean": "Bool",
+    **{kind: kind.capitalize().replace("Uint", "UInt") for kind in (*types.INTEGER_RANGES, *types.FLOAT_KINDS)},
+}
+_NATIVE = {**_NUMBERS, "date": "Date32", "uuid": "UUID", "text": "String"}
+_KINDS = {native: kind for kind, native in _NATIVE.items()} | {"Date": "date"}
+_MAX_DECIMAL_DIGITS = 76
+
+
+class Table(msgspec.Struct, kw_only=True):
+    """A table or a view, without the sink's internal columns.
+
+    Attributes:
+        rows: How many it stores; None for a view.
+        is_made: The sink has created it.
+        sorted_by: Its sorting key as SQL. `schema.key` has the columns in it.
+        native: Column -> its type as SQL.
+        computed: The columns that take no values.
+
+    """
+
+    name: str
+    engine: str
+    rows: int | None
+    is_made: bool
+    sorted_by: str
+    schema: Schema = Schema()
+    native: dict[str, str] = {}
+    computed: set[str] = set()
+
+
+async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Table]:
+    """Describe those of the tables that exist."""
+    among = f"IN ({', '.join(map(quote_text, ['', *names]))}) AND database = currentDatabase()"
+    listed = f"SELECT name, engine, total_rows, comment, sorting_key FROM system.tables WHERE name {among}"
+    tables = {
+        name: Table(name=name, engine=engine, rows=_to_count(rows), is_made=comment == MARK, sorted_by=order)
+        for name, engine, rows, comment, order in await db.fetch_rows(listed)
+    }
+    selected = "table, name, type, comment, is_in_sorting_key, default_kind"
+    columns = f"SELECT {selected} FROM system.columns WHERE table {among} ORDER BY position"
+    for owner, name, native, comment, is_key, default in await db.fetch_rows(columns) if tables else ():
+        if (table := tables.get(owner)) and not name.startswith(INTERNAL_PREFIX) and default != "EPHEMERAL":
+            named = comment.removeprefix(f"{MARK}: ")
+            own = parse_type(named) if named != comment else parse_native_type(native)
+            field = Field(
+                name, own or types.TEXT, nullable=bool(re.match(r"(LowCardinality\()?Nullable|Variant|Dynamic", native))
+            )
+            table.schema = Schema((*table.schema.fields, field), table.schema.key + (name,) * is_key)
+            table.native[name] = native
+            table.computed |= {name} if default in ("ALIAS", "MATERIALIZED") else set()
+    return tables
+
+
+def _to_count(rows: int | str | None) -> int | None:
+    return None if rows is None else int(rows)
+
+
+def unwrap_type(native: str) -> str:
+    while match := re.fullmatch(r"(?:Nullable|LowCardinality)\((.*)\)", native):
+        native = match[1]
+    return native
+
+
+def parse_native_type(native: str) -> Type | None:
+    """Return the type of a column; None if there is none, so that its values must be read as text."""
+    native = unwrap_type(native)
+    if native in _KINDS:
+        return Type(_KINDS[native])
+    if match := re.fullmatch(r"Decimal\((\d+), (\d+)\)", native):
+        return Type("decimal", int(match[1]), int(match[2]))
+    if match := re.fullmatch(r"DateTime(?:64\((\d).*|\(.*)?", native):
+        return parse_type(
+            f"timestamp({next(unit for unit, digits in _DIGITS.items() if digits >= int(match[1] or 0))})"
+        )
+    if match := re.fullmatch(r"Array\((.*)\)|Map\(([^,]*), (.*)\)", native):
+        children = [child for part in match.groups() if part and (child := parse_native_type(part))]
+        if len(children) == (1 if match[1] else 2) and all(
+            at.children or at.kind in (*_NUMBERS, "text") for at in children
+        ):
+            return types.build_list_type(*children) if match[1] else types.build_map_type(*children)
+    if re.fullmatch(r"U?Int(128|256)", native):
+        return types.DECIMAL
+    return {"FixedString": Type("binary"), "JSON": types.JSON}.get(native.partition("(")[0])
+
+
+def choose_field(field: Field) -> Field:
+    """Return the column for a field. Nested values become JSON, because an Array, a Map or a Tuple cannot be null."""
+    chosen = field.type
+    if chosen.kind in types.NESTED_KINDS:
+        chosen = types.JSON
+    elif chosen.kind in ("text", "time", "duration", "interval"):
+        chosen = types.TEXT
+    elif (chosen.precision or 0) > _MAX_DECIMAL_DIGITS:
+        chosen = types.DECIMAL
+    return Field(field.name, chosen, field.nullable)
+
+
+def format_type(own: Type) -> str:
+    """Return the column type for a type that `choose_field` has returned."""
+    if own.kind in ("datetime", "timestamp"):
+        return f"DateTime64({_DIGITS[own.unit]}, 'UTC')"
+    return f"Decimal({own.precision}, {own.scale})" if own.precision else _NATIVE.get(own.kind, "String")
+
+
+def format_column(field: Field) -> str:
+    native = format_type(field.type)
+    comment = "" if parse_native_type(native) == field.type else f" COMMENT '{MARK}: {field.type}'"
+    return f"{quote_name(field.name)} {f'Nullable({native})' if field.nullable else native}{comment}"
+
+
+def merge_fields(first: Iterable[Field], second: Iterable[Field]) -> list[Field]:
+    """Return the columns that hold the rows of two tables. Raises ValueError with the name of one that cannot."""
+    old, new = {field.name: field for field in first}, {field.name: field for field in second}
+    merged = []
+    for name, field in (old | new).items():
+        if (stored := old.get(name)) is None or name not in new:
+            merged.append(replace(field, nullable=field.nullable or bool(old and new)))
+            continue
+        wider, kinds = types.widen_type(stored.type, field.type), {stored.type.kind, field.type.kind}
+        if wider is None and kinds <= {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}:  # see widen_for_values
+            wider = types.DECIMAL if "decimal" in kinds else types.FLOAT64
+        if wider is None:
+            raise ValueError(f"the field {name!r} has the types {stored.type} and {field.type}")
+        merged.append(choose_field(Field(name, wider, stored.nullable or field.nullable)))
+    return merged

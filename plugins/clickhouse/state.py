@@ -1,0 +1,214 @@
+"""Stores the state of a task with a compare-and-set, and completes its commits. ClickHouse has no transactions.
+
+The table `_collect_state` has the latest `State` of each task and destination. A writer inserts its successor on the
+condition that it is still the latest, with a deduplication token that is derived from it. The condition refuses a late
+writer, and the token refuses the second of two simultaneous ones. Neither is an error, so the writer reads the result.
+Rows of the user are never inserted with a token: a retry with other rows would be dropped silently.
+
+Rows are first prepared in a table with a random name. The new state has the position, and a `Transfer` that names this
+table. That insert is the commit. Any writer that reads the state then carries out the transfer and drops the prepared
+table, before it commits anything else. Repeating a transfer is harmless: moving a partition removes it from the
+prepared table, and replacing a table by a clone gives the same table again. A writer that was frozen finds the prepared
+table gone, and so cannot undo later commits.
+"""
+# ruff: noqa: S608 -- names and texts are quoted
+
+import hashlib
+import secrets
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import CollectError, Field, Retryable
+from plugins.clickhouse.columns import MARK, describe_tables, format_column
+from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
+
+STATE = f"{INTERNAL_PREFIX}state"
+VERSION, DELETED = f"{INTERNAL_PREFIX}version", f"{INTERNAL_PREFIX}deleted"
+VERSIONS, COUNTS = f"{INTERNAL_PREFIX}versions_", f"{INTERNAL_PREFIX}counts_"
+"""Prefixes of the table behind a view: it has the versions of each key, or the inserts and deletes of keyless rows."""
+LAYOUTS = (VERSIONS, COUNTS, "")
+DURABLE = "fsync_after_insert = 1, fsync_part_directory = 1"
+_KEPT_COMMITS = 50
+
+
+class Shard(msgspec.Struct, omit_defaults=True):
+    """`staged`: staging table -> its committed rows, and the `VERSION` below which they are."""
+
+    position: Any = None
+    records: int = 0
+    max_cursor: Any = None
+    staged: dict[str, tuple[int, int]] = {}
+
+
+class Run(msgspec.Struct, omit_defaults=True):
+    """`key`: set if it upserts. `is_staged`: invisible until published. `columns`, `order`: those of its table."""
+
+    generation: int
+    key: list[str] = []
+    is_staged: bool = False
+    shards: dict[str, Shard] = {}
+    columns: list[Field] = []
+    order: list[str] = []
+
+
+class Transfer(msgspec.Struct, omit_defaults=True):
+    """Adds the rows of the table `prepared` to the table `layout + name`, or `replaces` them.
+
+    `added`: the columns to add first. `is_load`: the table is a hidden one of a mirror, and has no view.
+    """
+
+    prepared: str
+    name: str
+    layout: str = ""
+    replaces: bool = False
+    added: list[Field] = []
+    is_load: bool = False
+
+
+class State(msgspec.Struct, omit_defaults=True):
+    """What a task has stored in one destination.
+
+    Attributes:
+        number: Counts the commits. `commits` has the random ids of the last ones.
+        published: The generation and the id of the newest run that was published.
+        min_rows: Table -> how many rows it must at least have.
+        loads: Table of a mirror -> the name of its current load.
+        transfers, garbage: What remains to be done for this commit; the tables to drop afterwards.
+        alterations: Counts the commits after which a table that was prepared earlier is no longer valid.
+        sweeps: Counts the commits that have dropped all uncommitted staging tables.
+
+    """
+
+    number: int = 0
+    commits: list[str] = []
+    identity: str = ""
+    published: tuple[int, str] | None = None
+    runs: dict[str, Run] = {}
+    min_rows: dict[str, int] = {}
+    loads: dict[str, str] = {}
+    transfers: list[Transfer] = []
+    garbage: list[str] = []
+    alterations: int = 0
+    sweeps: int = 0
+
+
+class StateStore:
+    """The state of a task in a destination. Without a task, its `identity` is the task that owns the table."""
+
+    def __init__(self, db: Connection, task: str, table: str) -> None:
+        self._db, self.task = db, task
+        self._key = hashlib.blake2b(msgspec.json.encode([task, table]), digest_size=8).hexdigest()
+        self._row = f"{STATE} WHERE id = '{self._key}'"
+        self._label, self._exists, self._finished = f"{task} {table}".strip(), False, [""]
+        self.prefix = f"{INTERNAL_PREFIX}{self._key}_"
+
+    def name_table(self) -> str:
+        return self.prefix + secrets.token_hex(8)
+
+    async def read_state(self) -> State:
+        """Return the state without changing anything. Its transfers may be unfinished."""
+        self._exists = self._exists or bool((await self._db.fetch_rows(f"EXISTS TABLE {STATE}"))[0][0])
+        query = f"SELECT state FROM {self._row} ORDER BY number DESC LIMIT 1"
+        rows = await self._db.fetch_rows(query) if self._exists else []
+        return msgspec.json.decode(rows[0][0], type=State) if rows else State()
+
+    async def load_state(self) -> State:
+        """Complete the last commit, and return the state for the caller to change and `commit_state`."""
+        state = await self.read_state()
+        await self._finish_commit(state)
+        state.transfers, state.garbage = [], []
+        return state
+
+    async def commit_state(self, state: State) -> bool:
+        """Store the successor of a loaded state and complete it. Returns False if another writer was faster."""
+        if not self._exists:
+            await self._db.execute(
+                f"CREATE TABLE IF NOT EXISTS {STATE} (id String, label String, number UInt64, state String) "
+                "ENGINE = ReplacingMergeTree(number) ORDER BY id "
+                f"SETTINGS non_replicated_deduplication_window = 1000, {DURABLE}"
+            )
+        token, commit = f"{self._key} {state.commits[-1:]}", secrets.token_hex(8)
+        new = msgspec.structs.replace(state, number=state.number + 1, commits=[*state.commits, commit][-_KEPT_COMMITS:])
+        text = msgspec.json.encode(new).decode()
+        await self._db.execute(
+            f"INSERT INTO {STATE} SELECT '{self._key}', {quote_text(self._label)}, {new.number}, {quote_text(text)} "
+            f"WHERE (SELECT max(number) FROM {self._row}) = {state.number}",
+            insert_deduplicate=1,
+            insert_deduplication_token=token,
+            query_id=f"{self._db.database} {self._key}",
+        )
+        stored = await self.read_state()
+        if commit in stored.commits:
+            await self._finish_commit(stored)
+            return True
+        if not 0 < stored.number - state.number < _KEPT_COMMITS:
+            raise Retryable(f"the table {STATE} does not show whether a commit was stored", code="server")
+        return False
+
+    async def sweep_tables(self, state: State) -> None:
+        """Make the commit of this state drop all tables of the task that it does not need."""
+        needed = {name for run in state.runs.values() for shard in run.shards.values() for name in shard.staged}
+        needed |= {layout + name for name in state.loads.values() for layout in LAYOUTS}
+        state.garbage = [name for name in await self._list_tables() if name not in needed]
+        state.sweeps += 1
+        state.alterations += 1
+
+    async def drop_table(self, name: str, **settings: Any) -> None:
+        await self._db.execute(f"DROP TABLE IF EXISTS {quote_name(name)} SYNC", **settings)
+
+    async def _list_tables(self) -> list[str]:
+        own = f"database = currentDatabase() AND position(name, '{self.prefix}') > 0"
+        return [name for (name,) in await self._db.fetch_rows(f"SELECT name FROM system.tables WHERE {own}")]
+
+    async def _finish_commit(self, state: State) -> None:
+        if (state.transfers or state.garbage) and state.commits[-1:] != self._finished:
+            existing, prepared = (
+                await self._list_tables(),
+                {transfer.prepared: transfer for transfer in state.transfers},
+            )
+            for name in filter(existing.__contains__, prepared):
+                await self._finish_transfer(prepared[name])
+            for name in filter(existing.__contains__, state.garbage):
+                await self.drop_table(name)
+            self._finished = state.commits[-1:]
+
+    async def _finish_transfer(self, transfer: Transfer) -> None:
+        """The shared `query_id` keeps the statements of several writers from overlapping."""
+        target = transfer.layout + transfer.name
+        try:
+            for statement in await self._list_statements(transfer):
+                await self._db.execute(statement, query_id=transfer.prepared)
+        except CollectError:
+            tables = await describe_tables(self._db, [transfer.prepared, target])
+            if transfer.prepared in tables and (transfer.replaces or target in tables):
+                raise  # otherwise another writer has finished it, or `min_rows` will reveal the dropped table
+        await self.drop_table(transfer.prepared, query_id=transfer.prepared)
+
+    async def _list_statements(self, transfer: Transfer) -> list[str]:
+        prepared, target = quote_name(transfer.prepared), quote_name(transfer.layout + transfer.name)
+        has_view = transfer.layout and not transfer.is_load
+        view = (
+            [_build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
+        )
+        if transfer.replaces:
+            others = [quote_name(at + transfer.name) for at in (VERSIONS, COUNTS) if at != transfer.layout]
+            drops = [f"DROP TABLE IF EXISTS {name}" for name in others]
+            return [f"CREATE OR REPLACE TABLE {target} CLONE AS {prepared}", *view, *drops]
+        partitions = await self._db.fetch_rows(f"SELECT DISTINCT _partition_id FROM {prepared}")
+        return [
+            *(f"ALTER TABLE {target} ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in transfer.added),
+            *view,
+            *(f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(at)} TO TABLE {target}" for (at,) in partitions),
+        ]
+
+
+def _build_view(name: str, layout: str) -> str:
+    rows = f"SELECT * EXCEPT ({VERSION}, {DELETED})"
+    if layout == VERSIONS:
+        rows = f"{rows} FROM {quote_name(layout + name)} FINAL"
+    else:
+        count = f"{INTERNAL_PREFIX}count"
+        counted = f"{rows}, sum(1 - 2 * {DELETED}) AS {count} FROM {quote_name(layout + name)} GROUP BY ALL"
+        rows = f"SELECT * EXCEPT ({count}) FROM ({counted}) ARRAY JOIN range(greatest({count}, 0)) AS {count}_index"
+    return f"CREATE OR REPLACE VIEW {quote_name(name)} AS ({rows}) COMMENT '{MARK}'"

@@ -1,0 +1,196 @@
+"""Prepares staged rows for their destination: a table with the same structure, so that its parts can be moved.
+
+A new column is added to the destination. A wider type is not, because a writer that was frozen could later narrow it
+again. The stored rows are copied into the prepared table instead, which then replaces the destination.
+"""
+# ruff: noqa: S608 -- names are quoted
+
+import dataclasses
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
+from plugins.clickhouse.columns import MARK, Table, describe_tables, format_column, merge_fields
+from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name
+from plugins.clickhouse.state import COUNTS, DELETED, DURABLE, LAYOUTS, VERSION, VERSIONS, State, StateStore, Transfer
+
+
+@dataclasses.dataclass
+class StagedWrite:
+    """The rows that one commit or run has for one table.
+
+    Attributes:
+        layout: One of `LAYOUTS`.
+        key: The sorting key of a new table. In the layout `VERSIONS` it identifies a row.
+        staged: As in `Shard`.
+        replaces: The stored rows are discarded. With `starts_over`, so are the columns, if the sink has made them.
+        continues: The rows are incomplete without the stored ones.
+        version_field: Keep a stored row whose value in this column is higher.
+
+    """
+
+    name: str
+    layout: str
+    key: Sequence[str]
+    staged: dict[str, tuple[int, int]] = dataclasses.field(default_factory=dict)
+    replaces: bool = False
+    starts_over: bool = False
+    is_load: bool = False
+    continues: bool = False
+    version_field: str = ""
+
+
+async def find_storage(db: Connection, name: str) -> Table | None:
+    """Describe the table that stores the rows: the one behind the sink's view, or else the one with this name."""
+    tables = await describe_tables(db, [layout + name for layout in LAYOUTS])
+    visible = tables.get(name)
+    if not (visible.engine == "View" and visible.is_made if visible else name.startswith(INTERNAL_PREFIX)):
+        return visible
+    return next((tables[layout + name] for layout in (VERSIONS, COUNTS) if layout + name in tables), None)
+
+
+def describe_loss(name: str, stored: Table | None, state: State) -> str:
+    """Say which rows a table has lost; "" if none."""
+    if name not in state.min_rows or (stored is not None and (stored.rows or 0) >= state.min_rows[name]):
+        return ""
+    if stored is None:
+        return f"table {name!r} does not exist"
+    return f"table {name!r} has {stored.rows or 0:,} rows, but had at least {state.min_rows[name]:,}"
+
+
+def count_lasting_rows(table: Table) -> int:
+    """Return how many rows a table will keep. Merges and TTLs reduce those of other tables than our plain ones."""
+    return (table.rows or 0) if table.is_made and table.engine == "MergeTree" else min(table.rows or 0, 1)
+
+
+@dataclasses.dataclass
+class TablePreparer:
+    """Prepares the tables of one task."""
+
+    db: Connection
+    store: StateStore
+    context: PluginContext
+
+    async def claim_table(self, write: StagedWrite, stored: Table | None) -> None:
+        """Make the task the owner of a table without rows. Raises Permanent if it must not write to the table."""
+        if stored is not None and not write.starts_over:
+            self._check_structure(write, stored)
+        owners = StateStore(self.db, "", write.name)
+        while not write.is_load and (owner := await owners.read_state()).identity != self.store.task:
+            if stored is None or (stored.rows == 0 and (stored.is_made or not write.layout)):
+                if await owners.commit_state(replace(owner, identity=self.store.task)):
+                    return
+            elif owner.identity or write.replaces or write.layout:
+                reason = f"belongs to task {owner.identity}" if owner.identity else "was not created by this task"
+                raise Permanent(f"table {write.name!r} {reason}; choose another table, or drop it", code="table-taken")
+            else:
+                return
+
+    def _check_structure(self, write: StagedWrite, stored: Table) -> None:
+        if not stored.engine.endswith("MergeTree"):
+            reason = f"has the engine {stored.engine}, but the sink needs one of the MergeTree family"
+        elif stored.name != write.layout + write.name:
+            reason = "was not created by an upsert, which needs a view" if write.layout else "is the view of an upsert"
+        elif write.layout == VERSIONS and {*stored.schema.key} != {*write.key}:
+            reason = f"has the key {', '.join(stored.schema.key)}, not {', '.join(write.key)}"
+        else:
+            return
+        raise Permanent(f"table {write.name!r} {reason}; choose another table, or drop it", code="table-taken")
+
+    async def prepare_transfer(self, write: StagedWrite, state: State) -> tuple[Transfer, int] | None:
+        """Fill a new table. Also returns the `min_rows` after its transfer. None: there is no column."""
+        stored, staged = await find_storage(self.db, write.name), await describe_tables(self.db, write.staged)
+        if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
+            raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
+        await self.claim_table(write, stored)
+        if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
+            stored = None
+        old = stored.schema.index_fields() if stored else {}
+        if not (fields := self._choose_columns(write, stored, list(staged.values()))):
+            return None
+        changed = [field for field in fields if old.get(field.name, field) != field]
+        added = [field for field in fields if field.name not in old]
+        replaces = write.replaces or stored is None or bool(changed)
+        layout = stored.name.removesuffix(write.name) if stored else write.layout
+        transfer = Transfer(
+            self.store.name_table(), write.name, layout, replaces, added * (not replaces), write.is_load
+        )
+        if stored is None or any(field.name in stored.schema.key for field in changed):
+            await self._create_table(transfer, fields, write.key or (stored.schema.key if stored else ()))
+        else:
+            await self._copy_structure(transfer.prepared, stored, added, changed)
+        if stored is not None and changed and not write.replaces:
+            await self._copy_rows(stored, transfer, fields, VERSION, "1")
+        for name in write.staged:
+            await self._copy_staged_rows(write, staged.get(name), transfer, fields, state.number + 1)
+        prepared = (await describe_tables(self.db, [transfer.prepared])).get(transfer.prepared)
+        if prepared is None:
+            raise Retryable(f"rows that were prepared for table {write.name!r} are missing", code="sink-lost")
+        kept = 0 if replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
+        return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
+
+    def _choose_columns(self, write: StagedWrite, stored: Table | None, staged: list[Table]) -> list[Field]:
+        fields = [*stored.schema.fields] if stored else []
+        for table in staged:
+            if stored is None or stored.is_made:
+                try:
+                    fields = merge_fields(fields, table.schema.fields)
+                except ValueError as error:
+                    raise Retryable(f"{error} in two shards", code="schema-changed") from None
+            else:
+                known = {field.name for field in fields}
+                fields = [*fields, *(replace(at, nullable=True) for at in table.schema.fields if at.name not in known)]
+        if stored is not None and not stored.is_made:
+            return fields
+        return [replace(at, nullable=False) if write.layout and at.name in write.key else at for at in fields]
+
+    async def _create_table(self, transfer: Transfer, fields: list[Field], key: Sequence[str]) -> None:
+        columns = [
+            *map(format_column, fields),
+            *([f"{VERSION} UInt128", f"{DELETED} UInt8"] if transfer.layout else []),
+        ]
+        engine = f"ReplacingMergeTree({VERSION}, {DELETED})" if transfer.layout == VERSIONS else "MergeTree"
+        order = [quote_name(name) for name in key if any(field.name == name for field in fields)]
+        await self.db.execute(
+            f"CREATE TABLE {transfer.prepared} ({', '.join(columns)}) ENGINE = {engine} ORDER BY ({', '.join(order)}) "
+            f"SETTINGS allow_nullable_key = 1, {DURABLE} COMMENT '{MARK}'"
+        )
+
+    async def _copy_structure(self, name: str, stored: Table, added: list[Field], changed: list[Field]) -> None:
+        await self.db.execute(f"CREATE TABLE {name} AS {quote_name(stored.name)}")
+        alterations = [f"ADD COLUMN {format_column(field)}" for field in added]
+        for field in changed:
+            column = format_column(field)
+            alterations.append(f"MODIFY COLUMN {column}" + " COMMENT ''" * (not column.endswith("'")))
+        if alterations:
+            await self.db.execute(f"ALTER TABLE {name} {', '.join(alterations)}")
+
+    async def _copy_staged_rows(
+        self, write: StagedWrite, staged: Table | None, transfer: Transfer, fields: list[Field], commit: int
+    ) -> None:
+        count, end = write.staged[staged.name] if staged else (0, 0)
+        where = f"{VERSION} < {end}"
+        if staged is None or await self.db.count_rows(f"{staged.name} WHERE {where}") != count:
+            raise Retryable(f"rows that were staged for table {write.name!r} are missing", code="sink-lost")
+        if write.version_field in staged.native and transfer.layout == VERSIONS and not transfer.replaces:
+            key, field = ", ".join(map(quote_name, write.key)), quote_name(write.version_field)
+            joined = f"{staged.name} AS own JOIN {quote_name(write.name)} AS stored USING ({key})"
+            where += f" AND ({key}) NOT IN (SELECT {key} FROM {joined} WHERE stored.{field} > own.{field})"
+        if count:
+            await self._copy_rows(staged, transfer, fields, f"bitShiftLeft(toUInt128({commit}), 64) + {VERSION}", where)
+
+    async def _copy_rows(
+        self, source: Table, transfer: Transfer, fields: list[Field], version: str, where: str
+    ) -> None:
+        values = {VERSION: version, DELETED: DELETED} if transfer.layout else {}
+        floats = {field.name for field in fields if field.type == types.FLOAT64}
+        for field in source.schema.fields:
+            name = quote_name(field.name)
+            may_round = field.name in floats and field.type.kind in ("int64", "uint64")
+            if field.name not in source.computed:
+                values[name] = f"accurateCast({name}, 'Nullable(Float64)')" if may_round else name
+        await self.db.execute(
+            f"INSERT INTO {transfer.prepared} ({', '.join(values)}) "
+            f"SELECT {', '.join(values.values())} FROM {quote_name(source.name)} WHERE {where}"
+        )
