@@ -155,7 +155,7 @@ def detect_member_format(address: str) -> str:
     }
     if len(formats) > 1:
         raise UsageError(
-            f"source {address}: it has files of the formats {', '.join(sorted(formats))}; choose one with --source-format"
+            f"source {address}: it has files in {', '.join(sorted(formats))}; choose one with --source-format"
         )
     return next(iter(formats), "")
 

@@ -38,7 +38,9 @@ _XLSX_ERROR = re.compile(rb"""(<(?:\w+:)?c\s[^<>]*?\bt=["'])e(?=["'])""")
 _XLSX_NO_RESULT = re.compile(
     rb'<c ((?:(?!t=)\w+="[^"]*" ?)*)(?:t="n" ?)?><f(?:[^<>]*/>|[^<>]*>[^<]*</f>)(?:<v ?/>|<v></v>)?</c>'
 )
-_ODS_ERROR = re.compile(rb'office:string-value=""(?=[^<>]*calcext:value-type="error")')
+_ODS_ERROR = re.compile(
+    rb'office:string-value=""(?=[^<>]*calcext:value-type="error")|calcext:value-type="error"(?=[^<>]*>)'
+)
 _XLS_ERROR = re.compile(
     rb"\x05\x02\x08\0.{6}[\0\x07\x0f\x17\x1d\x24\x2a]\x01|\x06\0.{8}\x02\0[\0\x07\x0f\x17\x1d\x24\x2a].{3}\xff\xff",
     re.DOTALL,
@@ -76,6 +78,8 @@ def _repair_xlsb_sheet(data: bytes) -> bytes:
 def _repair_part(name: str, data: bytes) -> bytes:
     if name == "content.xml":
         return _ODS_ERROR.sub(b"", data)
+    if name.endswith(".xml"):  # otherwise calamine strips the spaces around a text
+        data = data.replace(b"<t>", b'<t xml:space="preserve">')
     if not re.search(r"(?i)(?:worksheets[/\\][^/\\]+|sheet\d*)\.(?:xml|bin)$", name):
         return data
     return _repair_xlsb_sheet(data) if name.endswith(".bin") else _repair_xlsx_sheet(data)

@@ -115,3 +115,17 @@ async def test_a_damaged_workbook_is_an_error(tmp_path: Path, fault: str) -> Non
         path.write_bytes(content)
     with pytest.raises(Permanent, match={"zip bomb": "zip bomb", "corners": "far apart"}.get(fault, "cannot be read")):
         await read_sheet(tmp_path)
+
+
+async def test_an_error_cell_of_libreoffice_keeps_its_text(tmp_path: Path) -> None:
+    cell = (
+        '<table:table-cell office:value-type="string" office:string-value="" calcext:value-type="error">'
+        "<text:p>#DIV/0!</text:p></table:table-cell>"
+    )
+    table = f'<table:table table:name="A"><table:table-row>{cell}</table:table-row></table:table>'
+    with zipfile.ZipFile(tmp_path / "x.ods", "w") as file:
+        file.writestr("mimetype", "application/vnd.oasis.opendocument.spreadsheet")
+        file.writestr("META-INF/manifest.xml", "<manifest:manifest/>")
+        file.writestr("content.xml", f"<office:spreadsheet>{table}</office:spreadsheet>")
+    _, records, _ = await collect_run(ExcelSource, ExcelOptions(path="x.ods", header_row=0), tmp_path)
+    assert records == [{"column_1": "#DIV/0!"}]
