@@ -2,19 +2,26 @@
 
 import gzip
 import random
+import tarfile
 import zipfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from io import BytesIO
 from pathlib import Path
 from typing import Any
 
+import fastavro
+import openpyxl
+import pyarrow as pa
 import pytest
 from aiohttp import web
 
 from collect_node.plugin import CollectContext, Permanent, Record, Retryable
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source, make_context
+from plugins.files.formats.avro import AvroSource
 from plugins.files.formats.csv import CsvSink, CsvSource
+from plugins.files.formats.excel import ExcelSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
+from plugins.files.formats.xml import XmlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
 from plugins.option_decoding import OptionErrors, decode_options
@@ -91,6 +98,28 @@ async def test_a_pattern_selects_the_objects_to_read(remote: Place) -> None:
     )
     assert [row for row in records if row.pop("file") == "2024/a.csv"] == ROWS
     assert records[-1] == {"id": "-1", "town": "Ulm"}
+
+
+@pytest.mark.parametrize(("kind", "name"), [(AvroSource, "a.avro"), (ExcelSource, "a.xlsx"), (XmlSource, "a.xml")])
+async def test_other_formats_are_read_plain_and_from_an_archive(bucket: Files, kind: Any, name: str) -> None:
+    file, packed = BytesIO(), BytesIO()
+    if kind is AvroSource:
+        fastavro.writer(
+            file, {"type": "record", "name": "R", "fields": [{"name": "a", "type": "string"}]}, [{"a": "x"}]
+        )
+    elif kind is ExcelSource:
+        workbook = openpyxl.Workbook()
+        workbook.active["A1"], workbook.active["A2"] = "a", "x"
+        workbook.save(file)
+    else:
+        file.write(b"<rows><row><a>x</a></row></rows>")
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        member = tarfile.TarInfo(name)
+        member.size = file.tell()
+        archive.addfile(member, BytesIO(file.getvalue()))
+    bucket.put(name, file.getvalue())
+    bucket.put("b.tar.zst", pa.compress(packed.getvalue(), "zstd", asbytes=True))
+    assert await collect_records(kind, path="s3://files/*", s3=S3(endpoint=bucket.url)) == [{"a": "x"}] * 2
 
 
 async def test_a_public_bucket_needs_no_key(bucket: Files) -> None:
