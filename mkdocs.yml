@@ -62,6 +62,7 @@ nav:
           - Airflow and dbt: guides/airflow-and-dbt.md
       - Topics:
           - Connections: connections.md
+          - Azure, GCS and SFTP: places.md
           - Several tables in one task: streams.md
           - Change data capture: changes.md
           - Compare a copy with its source: diff.md

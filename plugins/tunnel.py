@@ -11,6 +11,7 @@ closed when it is idle. The agent, the keys and the SSH configuration of the nod
 import asyncio
 import contextlib
 import logging
+import re
 import socket
 import struct
 from collections.abc import Callable
@@ -38,42 +39,23 @@ ISOLATED_OPTIONS: dict[str, Any] = {
     "gss_host": None,
 }
 """Options of asyncssh that keep it from using anything of the account under which it runs."""
-_KEY_TYPES = ("ssh-", "ecdsa-", "sk-")
+_HOST_KEY = re.compile(r"^\s*(?:[^#@\s]\S* )?((?:ssh|ecdsa|sk)-\S+ AAAA\S+)", re.MULTILINE)
 
 logging.getLogger("asyncssh").setLevel(logging.WARNING)  # it logs each channel
 
 
-class Tunnel:
-    """An SSH session. `rules` must allow the SSH server, and must not deny a target that is given as an IP address."""
+class SshSession:
+    """An SSH session that opens on demand. `rules` must allow the server. `address`: where it is, if already checked."""
 
-    def __init__(self, ssh: SshTunnel, rules: NetworkRules) -> None:
-        self._ssh, self._rules = ssh, rules
+    def __init__(self, ssh: SshTunnel, rules: NetworkRules | None, address: str = "") -> None:
+        self._ssh, self._rules, self._address = ssh, rules, address
         self._label = f"the SSH server {ssh.host}:{ssh.port}"
         self._session: asyncio.Task[SSHClientConnection] | None = None
         self._users = 0
         self._idle_timer: asyncio.TimerHandle | None = None
 
-    async def open_socket(self, host: str, port: int) -> socket.socket:
-        """Return a TCP socket that leads to this server. The caller closes it. Raises CollectError."""
-        import asyncssh
-
-        self._rules.check_tunnel_target(host, port)
-        self._add_user()
-        try:
-            session = await self._ensure_session()
-            try:
-                return await self._open_channel(session, host, port)
-            except asyncssh.Error:
-                if not session.is_closed():
-                    raise
-                return await self._open_channel(await self._ensure_session(), host, port)
-        except (asyncssh.Error, OSError) as error:
-            raise self._explain_channel_error(error, f"{host}:{port}") from None
-        finally:
-            self._remove_user()
-
     def close(self) -> None:
-        """End the session and its connections. The next `open_socket` opens a new one."""
+        """End the session and its connections. The next use opens a new one."""
         task, self._session = self._session, None
         if task is not None and not task.cancel() and (session := _get_open_session(task)) is not None:
             session.close()
@@ -104,7 +86,7 @@ class Tunnel:
             key = (
                 await asyncio.to_thread(parse_private_key, ssh.private_key, ssh.passphrase) if ssh.private_key else None
             )
-            address = await resolve_host(self._rules, ssh.host, ssh.port)
+            address = self._address or await resolve_host(self._rules, ssh.host, ssh.port)
             return await asyncssh.connect(
                 address,
                 ssh.port,
@@ -121,6 +103,31 @@ class Tunnel:
             raise type(error)(f"{self._label}: {error}", code=error.code) from None
         except (asyncssh.Error, OSError, ValueError) as error:
             raise explain_ssh_error(ssh, error) from None
+
+
+class Tunnel(SshSession):
+    """`rules` must allow the SSH server, and must not deny a target that is given as an IP address."""
+
+    _rules: NetworkRules
+
+    async def open_socket(self, host: str, port: int) -> socket.socket:
+        """Return a TCP socket that leads to this server. The caller closes it. Raises CollectError."""
+        import asyncssh
+
+        self._rules.check_tunnel_target(host, port)
+        self._add_user()
+        try:
+            session = await self._ensure_session()
+            try:
+                return await self._open_channel(session, host, port)
+            except asyncssh.Error:
+                if not session.is_closed():
+                    raise
+                return await self._open_channel(await self._ensure_session(), host, port)
+        except (asyncssh.Error, OSError) as error:
+            raise self._explain_channel_error(error, f"{host}:{port}") from None
+        finally:
+            self._remove_user()
 
     async def _open_channel(self, session: "SSHClientConnection", host: str, port: int) -> socket.socket:
         own, other = await _create_socket_pair()
@@ -226,11 +233,11 @@ async def _create_socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def parse_host_keys(text: str) -> "list[SSHKey]":
-    """Parse public keys, one on each line. Raises ValueError, also if there is none."""
+    """Parse public keys, one on each line, which may begin with a host. Raises ValueError, also if there is none."""
     import asyncssh
 
     try:
-        keys = [asyncssh.import_public_key(line) for line in text.splitlines() if line.startswith(_KEY_TYPES)]
+        keys = [asyncssh.import_public_key(key) for key in _HOST_KEY.findall(text)]
     except ValueError:
         keys = []
     if not keys:

@@ -17,6 +17,7 @@ import pytest
 from hypothesis import settings
 
 from node.tuning import freeze_loaded_objects
+from plugins.files.stores import uploads
 from tests.distribution import distribute_tests
 
 pytest_plugins = ["tests.servers"]
@@ -54,6 +55,12 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         freeze_loaded_objects()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _read_new_files_at_once() -> None:
+    """Thousands of tests read a file that they have just written."""
+    uploads.CLOSED_SECONDS = 0.0
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

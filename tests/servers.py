@@ -338,6 +338,7 @@ def run_sshd(folder: Path, *settings: str, port: int = 0) -> Iterator[SshTunnel]
         f"AuthorizedKeysFile={folder / 'user.pub'}",
         "StrictModes=no",
         "PidFile=none",
+        "Subsystem=sftp internal-sftp",
     )
     command = [server, "-D", "-e", "-f", os.devnull, "-h", str(folder / "host"), "-p", str(port)]
     command += [f"-o{setting}" for setting in (*settings, *defaults, "PasswordAuthentication=no")]

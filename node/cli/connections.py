@@ -1,12 +1,14 @@
 """The commands for named connections. They work on the mesh, or else on the user's own file."""
 
 import asyncio
+import getpass
 import os
 import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
+from urllib.parse import quote, unquote, urlsplit
 
 from cyclopts import Parameter
 from msgspec.structs import replace
@@ -57,7 +59,7 @@ class Settings:
         RepeatedOption, Parameter(help="A further option, such as tls=verify, auth.type=oauth2 or s3.region=eu-west-1.")
     ] = ()
     ssh: Annotated[str | None, Parameter(help="Connect through this SSH server: user@host or user@host:port.")] = None
-    ssh_key: Annotated[Path | None, Parameter(help="File with the private key for the SSH server.")] = None
+    ssh_key: Annotated[Path | None, Parameter(help="File with the private key for the SSH or SFTP server.")] = None
     ssh_host_key: Annotated[
         str | None, Parameter(help="The SSH server's public key, its file or its fingerprint. Default: known_hosts.")
     ] = None
@@ -146,6 +148,8 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
             create_client_context(TlsFiles(**contents))
     except Permanent as error:
         raise UsageError(str(error)) from None
+    if url.startswith("sftp://") and not settings.ssh:
+        return _build_sftp_spec(url, password, settings)
     return ConnectionSpec(
         url=url,
         password=password,
@@ -153,6 +157,18 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
         tls=TlsFiles(**contents) if contents else None,
         ssh=build_ssh_tunnel(settings.ssh, settings.ssh_key, settings.ssh_host_key),
     )
+
+
+def _build_sftp_spec(url: str, password: str | None, settings: Settings) -> ConnectionSpec:
+    from node.cli.ssh import complete_sftp_login
+
+    options, parts = _parse_options(settings), urlsplit(url)
+    given = {"password": password or unquote(parts.password or ""), "host_key": settings.ssh_host_key}
+    given = {name: value for name, value in given.items() if value} | options.get("sftp", {})
+    user = parts.username or quote(getpass.getuser(), safe="")
+    url = parts._replace(netloc=f"{user}@{parts.netloc.rpartition('@')[2]}").geturl()
+    login = complete_sftp_login(url, given, settings.ssh_key, is_stored=True)
+    return ConnectionSpec(url=url, options=options | {"sftp": login})
 
 
 def _parse_options(settings: Settings) -> dict[str, Any]:

@@ -100,6 +100,8 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         has_secret = bool(spec.password or match["password"] or "sig=" in (match["query"] or ""))
         azure = _find_azure_options(spec.url, spec.options.get("azure", {}), has_secret=has_secret)
         return replace(spec, options={**spec.options, "azure": azure})
+    if match is not None and scheme == "sftp":
+        return _complete_sftp(spec, match)
     if scheme == "gs" and not (spec.password or spec.options.get("gcs", {}).get("service_account_key")):
         file = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS")
         key = {"service_account_key": read_text_file(file, "GOOGLE_APPLICATION_CREDENTIALS")} if file else {}
@@ -358,6 +360,25 @@ def _find_s3_options(given: dict[str, Any]) -> dict[str, Any]:
             remedy = 'check its name, or run: eval "$(aws configure export-credentials --format env)"'
             raise UsageError(f"the AWS profile {name!r} has no aws_access_key_id; {remedy}")
     return {option: value for option, value in options.items() if value} | given
+
+
+def _complete_sftp(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
+    from node.cli.ssh import complete_sftp_login
+
+    user = unquote(match["user"] or "") or getpass.getuser()
+    password = spec.password or unquote(match["password"] or "")
+    given = ({"password": password} if password else {}) | spec.options.get("sftp", {})
+    url = f"sftp://{quote(user, safe='')}@{spec.url[match.start('server') :]}"
+    try:
+        login = complete_sftp_login(url, given)
+    except UsageError as error:  # only `collect connections add` has these options
+        text = (
+            str(error)
+            .replace("add --ssh-host-key ", "set SSH_HOST_KEY=")
+            .replace("add --ssh-key ", "set SSH_KEY_FILE=")
+        )
+        raise UsageError(text.replace("--ssh-host-key", "SSH_HOST_KEY").replace("--ssh-key", "the key")) from None
+    return replace(spec, url=url, password=None, options=spec.options | {"sftp": login})
 
 
 def _find_azure_options(url: str, given: dict[str, Any], *, has_secret: bool) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Turns the options `--ssh`, `--ssh-key` and `--ssh-host-key` into the SSH tunnel of a connection.
+"""Turns the options `--ssh`, `--ssh-key` and `--ssh-host-key` into an SSH tunnel or the login of an SFTP server.
 
 The host key is the one that the caller gives, has in known_hosts, or confirms. It is never accepted silently.
 """
@@ -10,19 +10,22 @@ import os
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from collect_node.plugin import InvalidOption
 from collect_node.schema.connections import SshTunnel
 from node.cli.failures import CommandError, UsageError
 from node.cli.passwords import read_text_file
+from plugins.files.stores.sftp import parse_sftp_url
 from plugins.tunnel import ISOLATED_OPTIONS, SSH_TIMEOUT, explain_ssh_error, parse_host_keys, parse_private_key
 
 if TYPE_CHECKING:
     from asyncssh import SSHKey
 
 KNOWN_HOSTS_FILES = ("~/.ssh/known_hosts", "/etc/ssh/ssh_known_hosts")
+DEFAULT_KEY_FILES = ("~/.ssh/id_ed25519", "~/.ssh/id_ecdsa", "~/.ssh/id_rsa")
 HOST_KEY_ALGORITHMS = ("ssh-ed25519", "ecdsa-sha2-*", "rsa-sha2-*")
 """A server may have a key of each type, and presents only one in a connection."""
 _SERVER = re.compile(r"(?:ssh://)?(?:(?P<user>[^:]+)@)?(?P<host>\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::(?P<port>[0-9]{1,5}))?")
@@ -44,8 +47,36 @@ def build_ssh_tunnel(server: str | None, key_file: Path | None, host_key: str | 
         raise UsageError("--ssh must have the form user@host or user@host:port")
     ssh = SshTunnel(host=match["host"].strip("[]"), port=port, user=match["user"] or getpass.getuser())
     ssh = _add_private_key(ssh, key_file) if key_file else _add_password(ssh)
-    keys = _parse_given_keys(ssh, host_key) if host_key else _find_known_keys(ssh) or [_confirm_host_key(ssh)]
-    return replace(ssh, host_key="\n".join(key.export_public_key().decode().strip() for key in keys))
+    return replace(ssh, host_key=_choose_host_keys(ssh, host_key))
+
+
+def complete_sftp_login(
+    url: str, given: dict[str, Any], key_file: Path | None = None, *, is_stored: bool = False
+) -> dict[str, Any]:
+    """Complete the table `sftp` with a key or a password, and with the host key. Raises CommandError.
+
+    `is_stored`: it is for a named connection, which never takes the caller's default key.
+    """
+    try:
+        ssh, table = parse_sftp_url(url)[0], dict(given)
+    except InvalidOption as error:
+        raise UsageError(f"the address {error.message}; write it as sftp://user@host/folder") from None
+    if "\n" not in (host_key := table.get("host_key") or os.environ.get("SSH_HOST_KEY", "")):
+        table["host_key"] = _choose_host_keys(ssh, host_key)
+    if key_file or not table.keys() & {"password", "private_key"}:
+        if not (key_file or os.environ.get("SSH_PASSWORD")):
+            defaults = (Path(os.path.expanduser(name)) for name in DEFAULT_KEY_FILES * (not is_stored))  # noqa: PTH111 -- never raises
+            key_file = (
+                Path(name) if (name := os.environ.get("SSH_KEY_FILE")) else next(filter(Path.exists, defaults), None)
+            )
+        ssh = _add_private_key(ssh, key_file) if key_file else _add_password(ssh)
+        table |= {name: value for name in ("password", "private_key", "passphrase") if (value := getattr(ssh, name))}
+    return table
+
+
+def _choose_host_keys(ssh: SshTunnel, given: str | None) -> str:
+    keys = _parse_given_keys(ssh, given) if given else _find_known_keys(ssh) or [_confirm_host_key(ssh)]
+    return "\n".join(key.export_public_key().decode().strip() for key in keys)
 
 
 def _ask_secret(variable: str, prompt: str) -> str:

@@ -1,17 +1,22 @@
 """Remote stores that are empty at the start of each test: SeaweedFS, Azurite and OpenSSH."""
 
+import os
+import time
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
+from collect_node.schema.connections import SshTunnel
 from plugins.files.stores.bucket import S3, Bucket
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure
+from plugins.files.stores.sftp import Sftp, SftpServer
+from plugins.files.stores.sftp_store import SftpStore
 from tests.servers import AZURE_KEY, open_bucket
 
-PLACES = ("s3", "azurite")
+PLACES = ("s3", "azurite", "sshd")
 """The fixtures of their servers."""
 
 
@@ -68,10 +73,30 @@ class Container(Place):
         self._clear()
 
 
+class SftpFolder(Place):
+    def __init__(self, ssh: SshTunnel, folder: Path) -> None:
+        self.folder, self.base = folder, f"sftp://{ssh.user}@{ssh.host}:{ssh.port}{folder}"
+        self.options = {"sftp": Sftp(host_key=ssh.host_key or "", private_key=ssh.private_key or "")}
+
+    def put(self, path: str, data: bytes) -> None:
+        """The file looks old, so that no source waits for the end of its upload."""
+        (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (self.folder / path).write_bytes(data)
+        os.utime(self.folder / path, (time.time() - 100_000,) * 2)
+
+    def read_files(self, folder: str = "") -> dict[str, bytes]:
+        files = (file for file in (self.folder / folder).rglob("*") if file.is_file())
+        return {str(file.relative_to(self.folder / folder)): file.read_bytes() for file in files}
+
+    def open_store(self, folder: str) -> Any:
+        return SftpStore(SftpServer(f"{self.base}/{folder}", self.options["sftp"], ""))
+
+
 def open_place(request: pytest.FixtureRequest, name: str) -> Place:
-    kinds: dict[str, Any] = {"s3": Files, "azurite": Container}
-    place: Place = kinds[name](request.getfixturevalue(name))
-    return place
+    server = request.getfixturevalue(name)
+    if name == "sshd":
+        return SftpFolder(server, request.getfixturevalue("tmp_path_factory").mktemp("sftp"))
+    return Files(server) if name == "s3" else Container(server)
 
 
 @pytest.fixture(params=PLACES)

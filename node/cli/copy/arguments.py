@@ -305,7 +305,7 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
     if not isinstance(table, dict) or not (plugin := registry.find_plugin(KINDS[role], str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
-        if is_credential(key) or key.lower().endswith(("_key", "-key", "connection_string", "passphrase")):
+        if is_credential(key) or re.search(r"(?<!host)[_-]key$|^(connection_string|passphrase)$", key.lower()):
             name = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
             name += "_2" * (name in draft.secrets)
             value, parent[key] = parent[key], {"secret": name}

@@ -36,6 +36,8 @@ _ARGUMENT_REWRITES = [
     (r"the key, SAS token or connection string in the table azure", "AZURE_STORAGE_KEY or the other credential"),
     (r"set account in the table azure", "set AZURE_STORAGE_ACCOUNT or AZURE_STORAGE_CONNECTION_STRING"),
     (r"service_account_key in the table gcs", "GOOGLE_APPLICATION_CREDENTIALS"),
+    (r"set the new host_key in the table sftp", "update ~/.ssh/known_hosts or SSH_HOST_KEY"),
+    (r"set the option min_age = 0", "add --set source.min_age=0"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (
         r"check the credentials of the task|if it wants a token, set the option headers",

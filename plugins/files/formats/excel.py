@@ -288,7 +288,7 @@ class ExcelSource(SequenceSource[ExcelOptions]):
         return await asyncio.to_thread(self._list_all_sheets)
 
     def _list_all_sheets(self) -> list[str]:
-        inputs = list_inputs(self._location, self._input_options)
+        inputs = self._list_inputs()
         return list({name: None for file in inputs for name in list_sheets(file, self.context.options.sheet or "*")})
 
     async def discover(self) -> list[Stream]:

@@ -93,6 +93,7 @@ class JsonlSource(LineSource[JsonlOptions]):
 
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
+    log_modes = frozenset({"incremental", "range"})
     has_types = True
     columnar = True
 

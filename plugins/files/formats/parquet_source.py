@@ -37,7 +37,7 @@ from plugins.files.reading.source import (
     ReadResult,
     SegmentReader,
 )
-from plugins.files.stores.inputs import CORRUPTION_ERRORS, list_inputs, translate_read_error
+from plugins.files.stores.inputs import CORRUPTION_ERRORS, translate_read_error
 from plugins.selection import check_field_exists
 
 if TYPE_CHECKING:
@@ -285,7 +285,7 @@ class ParquetSource(FileSource[ParquetOptions]):
         return [Stream(name=self.options.path, schema=await asyncio.to_thread(self._read_first_schema))]
 
     def _read_first_schema(self) -> Schema:
-        inputs = list_inputs(self._location, self._input_options)
+        inputs = self._list_inputs()
         first_group, flags = Segment(inputs[0], 0, 1), self._flag_partition_columns(inputs)
         context = CollectContext(request=CollectRequest(task="", run=""), shard=ShardPlan(key="0"))
         with contextlib.closing(self._open_segment(first_group, None, "", flags)) as reader:

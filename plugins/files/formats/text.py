@@ -9,7 +9,7 @@ from typing import Annotated
 from collect_node.plugin import Permanent, Record
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
-from plugins.files.reading.source import BATCH_RECORDS, FileOptions, ReadResult
+from plugins.files.reading.source import BATCH_RECORDS, FileOptions, FileSource, ReadResult
 from plugins.files.stores.charset import is_text_encoding
 
 
@@ -80,3 +80,4 @@ class LinesSource(LineSource[LinesOptions]):
     Reader = TextReader
     default_batch_records = 4 * BATCH_RECORDS  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")
+    log_modes = FileSource.modes

@@ -75,7 +75,8 @@ def _find_seen_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) ->
         entry = seen_files.get(hash_text(name))
         if not entry or (renamed and entry[2] != input_file.file.inode):
             continue
-        if entry[1] == _identify_read_part(input_file, entry[0]):
+        is_untouched = input_file.file.is_remote and name == input_file.name and entry[2] == input_file.file.inode
+        if is_untouched or entry[1] == _identify_read_part(input_file, entry[0]):
             return hash_text(name)
     return ""
 

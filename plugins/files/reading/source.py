@@ -17,6 +17,7 @@ import collections
 import contextlib
 import functools
 import itertools
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
@@ -73,6 +74,8 @@ from plugins.files.stores.inputs import (
     has_partial_line,
     list_inputs,
 )
+from plugins.files.stores.sftp import Sftp
+from plugins.files.stores.uploads import CompleteFiles, UploadRules, detect_writer
 from plugins.files.writing.partitions import (
     add_partition_values,
     convert_integer_columns,
@@ -148,9 +151,18 @@ class FileOptions(PluginOptions, kw_only=True):
         dict[str, MaybeSecret],
         about("Headers of the requests, if `path` is a URL.", {"Authorization": {"secret": "FILES_TOKEN"}}),
     ] = {}
+    min_age: Annotated[
+        Annotated[float, msgspec.Meta(ge=0)] | None,
+        about(
+            "Seconds for which a file in a folder or on an SFTP server must be unchanged before it is read. 0 reads "
+            "files as they are. By default it depends on the file.",
+            300,
+        ),
+    ] = None
     s3: S3 | None = None
     azure: Azure | None = None
     gcs: Gcs | None = None
+    sftp: Sftp | None = None
 
     def __post_init__(self) -> None:
         check_store(self, "https", "http")
@@ -163,6 +175,8 @@ class FileOptions(PluginOptions, kw_only=True):
         if self.headers and not self.path.startswith(("http://", "https://")):
             yield report_ignored("headers", "unless path is an http or https URL")
         yield from find_ignored_access(self)
+        if self.min_age is not None and is_url(self.path) and not self.path.startswith("sftp://"):
+            yield report_ignored("min_age", "unless path is in a folder or on an SFTP server")
         if self.member and not self._may_be_archive():
             yield report_ignored(
                 "member", "unless the file is a zip or tar archive", 'set compression = "zip" or "tar"'
@@ -384,10 +398,13 @@ class FileSource(Source[FileOptionsT]):
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
     reads_in_thread = False
     """Whether even a local file may block a reader for long."""
+    log_modes: frozenset[str] = frozenset()
+    """The modes in which a local file is read while a program has it open, because logs have this format."""
 
     def __init__(self) -> None:
         self._exit_stack = contextlib.ExitStack()
         self._column_flags = ""
+        self._stop = threading.Event()
 
     @staticmethod
     def check_file(options: FileOptions, file: Path) -> None:
@@ -419,13 +436,13 @@ class FileSource(Source[FileOptionsT]):
 
     def _discover_schema(self) -> Schema:
         self._sample_records()  # it raises the errors that the sample ignores
-        inputs = list_inputs(self._location, self._input_options)
+        inputs = self._list_inputs()
         self._column_flags = self._flag_partition_columns(inputs)
         return self._infer_schema([self._pin_whole_file(input_file) for input_file in spread_evenly(inputs)])
 
     def _sample_records(self) -> list[Record]:
         """Return the first records of the first file that has any."""
-        inputs = list_inputs(self._location, self._input_options)
+        inputs = self._list_inputs()
         flags = self._flag_partition_columns(inputs)
         for input_file in inputs:
             with contextlib.closing(self._open_segment(Segment(input_file), None, "", flags)) as reader:
@@ -439,6 +456,7 @@ class FileSource(Source[FileOptionsT]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches of the shard. If it selects rows, a batch may hold none and only move the position."""
         position = context.resume
+        self._set_mode(context.request)
         is_bundle, max_records = isinstance(context.shard.end, list), context.batch_records
         segments, flags = self._list_remaining_segments(context), parse_shard_flags(context.shard)
         bound = context.request.range or context.request.since
@@ -460,7 +478,7 @@ class FileSource(Source[FileOptionsT]):
                     await asyncio.sleep(0)
             if position is first and reader.schema.fields:  # a file without records still has columns
                 yield Batch(self.options.stream, [], position, position, schema=reader.schema)
-            await self._call_blocking(self._check_file_unchanged, segment)
+            await self._call_blocking(self._check_after_reading, segment, context.request.mode)
             if (
                 context.request.mode == "incremental"
                 and segment.input_file.is_plain
@@ -470,6 +488,7 @@ class FileSource(Source[FileOptionsT]):
                 yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
 
     async def shutdown(self) -> None:
+        self._stop.set()
         self._exit_stack.close()
 
     async def _call_blocking(self, function: Callable[..., Result], *arguments: Any) -> Result:
@@ -589,8 +608,26 @@ class FileSource(Source[FileOptionsT]):
 
     # ---- planning
 
+    def _list_inputs(self, mode: str = "") -> list[InputFile]:
+        """List the inputs that are not being uploaded: for a run in this mode, or else for a sample."""
+        needs: dict[str, Any] = {"": "any", "incremental": "none"}
+        follows: Any = "none" if mode == "full" else "closed"
+        rules = UploadRules(
+            path=self.options.path,
+            min_age=self.options.min_age,
+            has_lines=not self.counts_records,
+            need=needs.get(mode, "all"),
+            follows="all" if (mode or "incremental") in self.log_modes else follows,
+        )
+        return list_inputs(CompleteFiles(self._location, rules, self.context.warn, self._stop), self._input_options)
+
+    def _set_mode(self, request: CollectRequest) -> None:
+        pins_remote = request.mode == "full" and self.options.min_age != 0
+        self._input_options = msgspec.structs.replace(self._input_options, pins_remote=pins_remote)
+
     def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
-        inputs = list_inputs(self._location, self._input_options)
+        self._set_mode(request)
+        inputs = self._list_inputs(request.mode)
         self._column_flags = self._flag_partition_columns(inputs)
         wanted = request.hints.get("shards")
         self.planned_bytes = sum(input_file.size for input_file in inputs)
@@ -628,7 +665,8 @@ class FileSource(Source[FileOptionsT]):
 
     def _find_complete_end(self, input_file: InputFile) -> int:
         """Return where the records of a plain file end, without a last line that somebody may still be writing."""
-        return find_complete_end(input_file, self._find_data_end(input_file), self.context.clock())
+        now = input_file.file.modified_at if detect_writer(input_file.file) else self.context.clock()
+        return find_complete_end(input_file, self._find_data_end(input_file), now)
 
     def _plan_shards(
         self,
@@ -734,6 +772,20 @@ class FileSource(Source[FileOptionsT]):
         """Raise Permanent if a plain file was replaced after the plan. It may have grown."""
         if segment.content != identify_content(segment.input_file, segment.end):
             raise self._build_file_changed_error()
+
+    def _check_after_reading(self, segment: Segment, mode: str) -> None:
+        """Raise Permanent if the file was changed in place. Warn if a full run misses what was appended to it."""
+        self._check_file_unchanged(segment)
+        input_file, before = segment.input_file, segment.input_file.file
+        now = self._location.find_file(before.name) if before.stamp and not before.is_remote else None
+        if now is None or now.inode != before.inode:
+            return
+        if now.stamp != before.stamp and not (input_file.is_plain and now.size > before.size):
+            raise build_file_changed_error(before.name, "the file changed while it was read")
+        if mode == "full" and input_file.is_plain and self.options.min_age != 0:
+            is_whole = segment.start is None and segment.end is not None
+            if now.size > before.size or (is_whole and self._find_data_end(input_file) > (segment.end or 0)):
+                self.context.warn(f"{before.name} grew during the run; the records that were added are not copied")
 
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"

@@ -11,12 +11,14 @@ from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.inputs import FileLocation, LocalFiles
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
+from plugins.files.stores.sftp import Sftp, SftpFiles, open_server, parse_sftp_url
+from plugins.files.stores.sftp_store import SftpStore
 from plugins.files.stores.store import FileStore, FolderStore
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
 """The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
 _CONTAINER = re.compile(r"[a-z0-9$][a-z0-9-]{0,62}(@[a-z0-9]+(\.[a-z0-9-]+)*)?")
-ACCESS_TYPES: dict[str, Any] = {"s3": S3, "azure": Azure, "gcs": Gcs}
+ACCESS_TYPES: dict[str, Any] = {"s3": S3, "azure": Azure, "gcs": Gcs, "sftp": Sftp}
 """The name of a table of options -> its type."""
 
 
@@ -46,6 +48,9 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
     if not option:
         check_url("path", path, schemes, "https://example.org/data.csv")
         return
+    if option == "sftp":
+        parse_sftp_url(path)
+        return
     if option == "azure" and not _CONTAINER.fullmatch(authority):
         remedy = "write it as az://container/folder or abfss://container@account.dfs.core.windows.net/folder"
         raise InvalidOption("path", "names no container of lower-case letters, digits and -", remedy=remedy)
@@ -60,6 +65,8 @@ def check_store(options: PathOptions, *other_schemes: str) -> None:
     check_address(options.path, (*STORE_OPTIONS, *other_schemes))
     if isinstance(access := resolve_access(options), Azure) and not (access.url or access.connection_string):
         raise InvalidOption("azure", "names no storage account", remedy="set account in the table azure")
+    if isinstance(access, Sftp):
+        access.check_complete()
 
 
 def resolve_access(options: PathOptions) -> Any:
@@ -72,7 +79,8 @@ def resolve_access(options: PathOptions) -> Any:
 
 def locate_server(path: str, tables: Mapping[str, Any]) -> str:
     """Return the URL of the server of a remote store. `tables`: the options of a plugin, as a task has them."""
-    option = get_store_option(path)
+    if (option := get_store_option(path)) == "sftp":
+        return parse_sftp_url(path)[1]
     public = {
         name: value for name, value in tables.get(option, {}).items() if name in ("endpoint", "region", "account")
     }
@@ -93,7 +101,9 @@ def list_paths(options: PathOptions) -> tuple[str, ...]:
 
 def list_hosts(options: PathOptions) -> list[str]:
     """Return the host that secrets go to."""
-    if (access := resolve_access(options)) is not None:
+    if isinstance(access := resolve_access(options), Sftp):
+        return [parse_sftp_url(options.path)[1]]
+    if access is not None:
         return [access.url] if access.url else []
     return [options.path] if is_url(options.path) else []
 
@@ -102,14 +112,17 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
     """Open the store of a sink; see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
-    access = resolve_access(context.options)
+    if isinstance(access := resolve_access(context.options), Sftp):
+        return SftpStore(await open_server(context, path, access))
     return BucketStore(Bucket(path, access, await check_network(context, access)))
 
 
 async def open_location(context: PluginContext) -> FileLocation:
     """Open the place where a source has its files. Raises CollectError if the node may not connect to it."""
     options = context.options
-    if (access := resolve_access(options)) is not None:
+    if isinstance(access := resolve_access(options), Sftp):
+        return SftpFiles(await open_server(context, options.path, access), may_grow=options.min_age == 0)
+    if access is not None:
         return BucketFiles(options.path, access, await check_network(context, access))
     if is_url(options.path):
         from plugins.files.stores.web import WebFile  # few workers need it, and it takes long to load

@@ -57,6 +57,8 @@ class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
     `name`: as the task would name it. `label`: the name without the fixed folders of the task's path, for the records.
     `version`: an ETag or the like, if the location reports one. `modified_at`: in seconds since 1970. `inode`: stays
     the same if the file is renamed. `head`: the first bytes, if known. `unsplittable`: it cannot be read in parts.
+    `stamp`: the size and the time of the last write, of a file that can be changed in place. `is_remote`: such a file is
+    on an SFTP server; its `inode` is a hash of the stamp.
     """
 
     name: str
@@ -68,6 +70,8 @@ class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
     inode: int = 0
     head: bytes = b""
     unsplittable: bool = False
+    stamp: str = ""
+    is_remote: bool = False
 
 
 class FileLocation(Protocol):
@@ -131,6 +135,7 @@ class LocalFiles(FileLocation):
             open=lambda: self._tree.open(relative),
             modified_at=max(status.st_mtime, status.st_ctime),  # a copy may keep the time of the original
             inode=status.st_ino,
+            stamp=f"{status.st_size}-{status.st_mtime_ns}",
         )
 
     def _is_file(self, path: str) -> bool:
@@ -241,7 +246,8 @@ class InputOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options that turn a stored file into input files.
 
     `member`: a pattern for the members of archives. `suffixes`: the suffixes of the source's own format, to choose
-    among several members. `encoding`: the text encoding; "" for binary formats.
+    among several members. `encoding`: the text encoding; "" for binary formats. `pins_remote`: any change to a
+    file on an SFTP server makes it another file, even growth.
     """
 
     compression: Compression = "auto"
@@ -249,16 +255,26 @@ class InputOptions(msgspec.Struct, frozen=True, kw_only=True):
     suffixes: tuple[str, ...] = ()
     encoding: str = "utf-8"
     counts_records: bool = False
+    pins_remote: bool = False
 
 
-def list_inputs(location: FileLocation, options: InputOptions) -> list[InputFile]:
+def list_inputs(location: FileLocation, options: InputOptions, *, skips_damaged: bool = False) -> list[InputFile]:
     """List the input files by name. Raises Permanent if there are none, or if a compression is unsupported."""
+
+    def inspect(file: StoredFile) -> list[InputFile]:
+        try:
+            return inspect_file(file, options)
+        except CollectError as error:
+            if skips_damaged and error.code in ("source-damaged", "source-changed", "source-missing"):
+                return []
+            raise
+
     files = location.list_files()
-    if len(files) > 1 and files[0].version:
+    if len(files) > 1 and (files[0].version or files[0].is_remote):
         with ThreadPoolExecutor(MAX_PARALLEL_REQUESTS) as pool:
-            per_file = list(pool.map(inspect_file, files, itertools.repeat(options)))
+            per_file = list(pool.map(inspect, files))
     else:
-        per_file = [inspect_file(file, options) for file in files]
+        per_file = [inspect(file) for file in files]
     return sorted(itertools.chain.from_iterable(per_file), key=_get_reading_order)
 
 
@@ -268,6 +284,8 @@ def _get_reading_order(input_file: InputFile) -> tuple[str, int]:
 
 
 def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
+    if options.pins_remote and file.is_remote:
+        file = msgspec.structs.replace(file, version=file.stamp)
     with translate_read_errors(file.name):
         first = file.head or _read_range(file, 0, 16)
         codec = options.compression
@@ -351,7 +369,7 @@ def find_input(location: FileLocation, key: str, options: InputOptions, version_
             for input_file in inspect_file(file, options) if file is not None else ():
                 if input_file.version_id == version_id:
                     return input_file
-    inputs = list_inputs(location, options)
+    inputs = list_inputs(location, options, skips_damaged=True)  # other files may be in the middle of an upload
     _name_cache.pop((key, options), None)
     while len(_name_cache) >= MAX_CACHED_PATHS:
         del _name_cache[next(iter(_name_cache))]

@@ -1,6 +1,6 @@
 """The URL schemes of the remote stores that file plugins read and write. Commands import it, so it imports nothing."""
 
-STORE_OPTIONS = {"s3": "s3", "az": "azure", "abfs": "azure", "abfss": "azure", "gs": "gcs"}
+STORE_OPTIONS = {"s3": "s3", "az": "azure", "abfs": "azure", "abfss": "azure", "gs": "gcs", "sftp": "sftp"}
 """Scheme -> the table of options that says how to reach such a store. For a bucket it is also the name of the extra."""
 
 

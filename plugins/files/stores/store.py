@@ -120,6 +120,16 @@ def rename_file(store: FileStore, name: str, to: str) -> bool:
     return moved
 
 
+def list_removable_parents(name: str) -> Iterator[str]:
+    """Yield the folders that are removed with a file if they are empty, from the inside."""
+    parent = name.rpartition("/")[0]
+    while parent and not parent.startswith("_commits/@"):  # other nodes may be about to write there
+        yield parent
+        # The name of an outer partition is a value too, which may have been erased.
+        outer, _, inner = parent.rpartition("/")
+        parent = outer if "=" in inner and not parent.startswith("_commits/") else ""
+
+
 class FolderStore(FileStore):
     """A folder below a root. It is created when something is written. `mode`: the permissions of new files."""
 
@@ -196,13 +206,10 @@ class FolderStore(FileStore):
             with contextlib.suppress(FileNotFoundError):
                 folder, base_name = self._open_parent(name)
                 os.unlink(base_name, dir_fd=folder.descriptor)
-            parent = name.rpartition("/")[0]
             with contextlib.suppress(OSError):  # it is not empty
-                while parent and not parent.startswith("_commits/@"):  # other nodes may be about to write there
+                for parent in list_removable_parents(name):
                     outer, inner = self._open_parent(parent)
                     os.rmdir(inner, dir_fd=outer.descriptor)
-                    # The name of an outer partition is a value too, which may have been erased.
-                    parent = parent.rpartition("/")[0] if "=" in inner and not parent.startswith("_commits/") else ""
 
     def remove_folder(self, folder: str) -> None:
         for name in self.list_folders(folder):
@@ -219,13 +226,13 @@ class FolderStore(FileStore):
     def _open_subfolder(self, path: str, *, make: bool = False) -> OpenFolder:
         folder = self._top = self._top or self._tree.open_folder(self._path, make=make)
         for name in filter(None, path.split("/")):
-            folder = folder.open_folder(_check_file_name(name), make=make)
+            folder = folder.open_folder(check_file_name(name), make=make)
         return folder
 
     def _open_parent(self, name: str, *, make: bool = False) -> tuple[OpenFolder, str]:
         """Return the folder of a file, and the file's name in it."""
         path, _, base_name = name.rpartition("/")
-        return self._open_subfolder(path, make=make), _check_file_name(base_name)
+        return self._open_subfolder(path, make=make), check_file_name(base_name)
 
     def _scan_folder(self, path: str) -> Iterator[os.DirEntry[str]]:
         with contextlib.suppress(FileNotFoundError):
@@ -258,7 +265,7 @@ class NewLocalFile:
             os.unlink(self._name, dir_fd=self._folder.descriptor)
 
 
-def _check_file_name(name: str) -> str:
+def check_file_name(name: str) -> str:
     """Refuse a name that is no file name. It may come from a manifest that somebody has changed."""
     if name in (".", "..") or "\0" in name:
         raise PermissionError(errno.EACCES, "is not a valid file name", name)

@@ -52,6 +52,7 @@ from collect_node.plugin.options import OptionProblem, PluginUsage, about, repor
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
+from plugins.files.stores.sftp import Sftp
 from plugins.files.stores.store import FolderStore, NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
@@ -123,6 +124,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     s3: S3 | None = None
     azure: Azure | None = None
     gcs: Gcs | None = None
+    sftp: Sftp | None = None
     format: ClassVar[str]
 
     def __post_init__(self) -> None:

@@ -200,6 +200,7 @@ async def test_a_bucket_takes_single_files_and_partitions(remote: Place, tmp_pat
     ]
 
 
+@pytest.mark.parametrize("remote", ["s3", "azurite"], indirect=True)
 def test_a_file_counts_as_created_if_only_the_answer_was_lost(remote: Place) -> None:
     store = remote.open_store("x")
     remote.put("x/a", b"mine")

@@ -1,0 +1,198 @@
+"""Tells which files in a folder or on an SFTP server are still being written. Objects in a bucket appear complete.
+
+Linux tells whether a local file is open for writing. Everywhere else the only evidence is time: a file counts as
+complete when it has not changed for a while, and a file that looks cut off must rest for longer. The time is the age of
+the file, or how long it was watched, whichever is longer, because the clock of a server may be ahead.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from collect_node.plugin import InvalidOption, Retryable
+from plugins.files.stores.compression import detect_codec_by_suffix
+from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
+
+TEMP_SUFFIXES = (".part", ".partial", ".filepart", ".crdownload", ".tmp", ".uploading", "._copying_")
+"""What browsers, WinSCP, rclone, Hadoop and many scripts add to the name of a file until it is complete."""
+CLOSED_SECONDS = 0.5
+"""The rest of a local file that no process has open. A script may open it again for each line."""
+REST_SECONDS, UNTERMINATED_SECONDS, CUT_OFF_SECONDS = 3.0, 10.0, 600.0
+"""The rest of any other file: ordinarily, if it is empty or its last line has no end, and if it looks cut off."""
+WATCH_SECONDS, MAX_CLOCK_ERROR = 1.0, 86_400.0
+"""The clock of a server may be behind. So its files are always watched briefly, unless they seem a day old."""
+MAX_WAIT_SECONDS = 30.0
+"""How long a run that needs all files waits for them, besides `min_age`."""
+UPLOAD_BLOCK_BYTES = 1024
+"""SFTP clients send multiples of this size, so a stalled upload usually ends at one."""
+_NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "9p", "fuse", "virtiofs", "lustre", "gfs", "gpfs")
+
+
+class UploadRules(msgspec.Struct, frozen=True, kw_only=True):
+    """`path`, `min_age`: the options. `has_lines`: the format has one record on each line.
+
+    `need`: "all" files must be complete, "any" one of them, or "none", because a later run reads the others.
+    `follows`: the local text files that may be read while they grow.
+    """
+
+    path: str
+    min_age: float | None
+    has_lines: bool
+    need: Literal["all", "any", "none"]
+    follows: Literal["all", "closed", "none"]
+
+
+class CompleteFiles(FileLocation):
+    """The files of another location, without those that are still being written. `stop` ends a wait."""
+
+    def __init__(
+        self, location: FileLocation, rules: UploadRules, warn: Callable[[str], None], stop: threading.Event
+    ) -> None:
+        self._location, self._rules, self._warn, self._stop = location, rules, warn, stop
+        self._first_seen: dict[tuple[str, str], float] = {}
+
+    def find_file(self, name: str) -> StoredFile | None:
+        return self._location.find_file(name)
+
+    def list_files(self) -> list[StoredFile]:
+        """Wait for files that will soon be complete. Raises Retryable if the needed ones are not."""
+        rules, start = self._rules, time.monotonic()
+        limit = REST_SECONDS + 1 if rules.need == "none" else MAX_WAIT_SECONDS + (rules.min_age or 0)
+        while True:
+            listed = self._location.list_files()
+            files = [file for file in listed if not self._has_temp_name(file)]
+            waits = {file.name: wait for file in files if (wait := self._estimate_wait(file))[0] > 0}
+            complete = [file for file in files if file.name not in waits]
+            left = limit - (time.monotonic() - start)
+            pending = [seconds for seconds, _ in waits.values() if rules.need != "none" or seconds <= left]
+            if not pending or left <= 0 or (complete and rules.need == "any") or self._stop.wait(min(*pending, 1.0)):
+                break
+        temporary = [file.name for file in listed if self._has_temp_name(file)]
+        if (waits and rules.need == "all") or (not complete and rules.need != "none"):
+            name, (_, reason) = next(iter(waits.items()), None) or (temporary[0], (0, "it has a temporary name"))
+            raise Retryable(
+                f"{name} seems to be still uploading: {reason}; {_describe_remedy(waits)}", code="uploading"
+            )
+        if rules.need != "any":
+            self._report_skipped(waits, temporary)
+        return complete
+
+    def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
+        for name, (_, reason) in list(waits.items())[:1]:
+            problem = f"{_name_files(name, len(waits))} left for a later run, because {reason}"
+            self._warn(f"{problem}; {_describe_remedy(waits)}")
+        if temporary:
+            problem = f"{_name_files(temporary[0], len(temporary))} not read, because of a temporary name"
+            self._warn(f"{problem}; {_describe_remedy({})}")
+
+    def _has_temp_name(self, file: StoredFile) -> bool:
+        """A path that names such files explicitly, such as `*.part`, means them."""
+        name, wanted = file.name.lower().rpartition("/")[2], self._rules.path.lower().rpartition("/")[2]
+        is_temporary = name.endswith(TEMP_SUFFIXES) or name.startswith("~$")
+        return bool(file.stamp) and is_temporary and not (wanted.endswith(TEMP_SUFFIXES) or name == wanted)
+
+    def _estimate_wait(self, file: StoredFile) -> tuple[float, str]:
+        """Return the seconds until a file may count as complete, and why it does not yet."""
+        rules = self._rules
+        if not file.stamp or rules.min_age == 0:
+            return 0, ""
+        is_text = rules.has_lines and not _is_packed(file.name)
+        follows = rules.follows if is_text and not file.is_remote and rules.min_age is None else "none"
+        has_writer = follows != "all" and detect_writer(file)
+        if has_writer:
+            return 0.25, "a program has it open for writing"
+        if follows != "none" and has_writer is False:
+            return 0, ""
+        watched = time.monotonic() - self._first_seen.setdefault((file.name, file.stamp), time.monotonic())
+        rested = max(time.time() - file.modified_at, watched)
+        rest, reason = rules.min_age or (REST_SECONDS if has_writer is None else CLOSED_SECONDS), "it has just changed"
+        if rules.min_age is None and has_writer is None and rest <= rested < CUT_OFF_SECONDS:
+            rest, reason = _judge_end(file, is_text=is_text)
+        if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:
+            return WATCH_SECONDS - watched, "it has just changed"
+        return rest - rested, reason
+
+
+def _is_packed(name: str) -> bool:
+    try:
+        return detect_codec_by_suffix(name) is not None
+    except InvalidOption:  # reading the file reports that
+        return True
+
+
+def _name_files(first: str, count: int) -> str:
+    return f"{first} and {count - 1:,} more files are" if count > 1 else f"{first} is"
+
+
+def _describe_remedy(waits: dict[str, tuple[float, str]]) -> str:
+    if waits:
+        return "if it is complete, or is a log, set the option min_age = 0"
+    return "if it is complete, rename it, or end path with its suffix"
+
+
+def _judge_end(file: StoredFile, *, is_text: bool) -> tuple[float, str]:
+    """Return how long a file must rest, judging by how it ends, and the reason."""
+    if not file.size:
+        return UNTERMINATED_SECONDS, "it is new and empty"
+    ends_with_block = file.size % UPLOAD_BLOCK_BYTES == 0 and not file.name.endswith(".tar")
+    cut_off = CUT_OFF_SECONDS, f"it looks cut off, and has changed in the last {CUT_OFF_SECONDS / 60:g} minutes"
+    if not is_text:
+        return cut_off if ends_with_block else (REST_SECONDS, "")
+    try:
+        with translate_read_errors(file.name), file.open() as stream:
+            stream.seek(max(file.size - (1 << 16), 0))
+            tail = stream.read(1 << 16).rstrip(b"\0")  # UTF-16 has a zero after the line end
+    except Retryable as error:
+        if error.code not in ("source-changed", "source-missing"):
+            raise
+        return CUT_OFF_SECONDS, "it has just changed"
+    if tail.endswith((b"\n", b"\r")):
+        return (UNTERMINATED_SECONDS if ends_with_block else REST_SECONDS), "it has just changed"
+    if ends_with_block or _is_cut_line(tail.splitlines()):
+        return cut_off
+    return UNTERMINATED_SECONDS, "it has just changed, and its last line has no end"
+
+
+def _is_cut_line(lines: list[bytes]) -> bool:
+    """Check whether the last line is an open JSON object, or has fewer delimiters than all lines before it."""
+    *others, last = lines[-20:] or [b""]
+    if last.startswith(b"{"):
+        return not last.rstrip().endswith(b"}")
+    return any(last.count(sign) < min((line.count(sign) for line in others), default=0) for sign in b',;\t|"')
+
+
+def detect_writer(file: StoredFile) -> bool | None:
+    """Check whether a process has a local file open for writing. Returns None if the system does not tell.
+
+    Linux refuses a read lease on such a file. It answers only the owner of the file, and root.
+    """
+    if file.is_remote or not file.stamp or not hasattr(fcntl, "F_SETLEASE"):
+        return None
+    with contextlib.suppress(OSError), file.open() as stream:
+        try:
+            fcntl.fcntl(stream, fcntl.F_SETSIG, signal.SIGURG)  # a new writer would send SIGIO, which ends the process
+            fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        except OSError as error:
+            return True if error.errno == errno.EAGAIN and _is_on_local_disk(stream.fileno()) else None
+        fcntl.fcntl(stream, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        return False
+    return None
+
+
+def _is_on_local_disk(descriptor: int) -> bool:
+    """Network file systems refuse leases for other reasons too."""
+    device = os.fstat(descriptor).st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    return not any(
+        at.split()[2] == number and at.partition(" - ")[2].startswith(_NETWORK_FILE_SYSTEMS) for at in mounts
+    )

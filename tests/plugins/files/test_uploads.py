@@ -1,0 +1,166 @@
+"""Files that are still being uploaded, and the faults of SFTP servers and of Azure."""
+
+import asyncio
+import gzip
+import os
+import time
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import psutil
+import pytest
+from msgspec.structs import replace
+
+from collect_node.plugin import Checkpoint, CollectContext, Permanent, Retryable
+from collect_node.plugin.testing import FolderRoots, make_context
+from collect_node.schema.connections import SshTunnel
+from plugins.files.formats.csv import CsvSource
+from plugins.files.stores import uploads
+from plugins.files.stores.clouds import Azure
+from plugins.option_decoding import OptionErrors, decode_options
+from tests.plugins.buckets import Container, SftpFolder
+from tests.plugins.files.test_remote_files import CSV, ROWS, collect_records
+from tests.plugins.files.test_tidy_folders import Task, make_batch, make_rows
+from tests.plugins.sample_data import make_request
+from tests.servers import AZURE_KEY, run_sshd, sign_for_azure
+
+
+@pytest.fixture(autouse=True)
+def _wait_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("REST_SECONDS", "WATCH_SECONDS", "MAX_WAIT_SECONDS"):
+        monkeypatch.setattr(uploads, name, 0.05)
+
+
+@pytest.fixture
+def server(sshd: SshTunnel, tmp_path: Path) -> SftpFolder:
+    return SftpFolder(sshd, tmp_path)
+
+
+class Inbox:
+    """Repeats a CSV source as a task would."""
+
+    def __init__(self, root: Path, **options: Any) -> None:
+        self.root, self.options, self.warnings, self.state = root, options, list[str](), dict[str, Any]()
+
+    async def run(self, mode: str = "incremental", after_plan: Any = bool) -> list[Any]:
+        source, request = CsvSource(), make_request(mode=mode, source_state=self.state)
+        context = make_context(CsvSource.Options(**self.options), roots=FolderRoots(self.root))
+        await source.initialize(replace(context, warn=self.warnings.append))
+        try:
+            plans = await source.plan(request)
+            after_plan()
+            contexts = (CollectContext(request=request, shard=plan) for plan in plans)
+            records = [row for shard in contexts async for batch in source.collect(shard) for row in batch.records]
+        finally:
+            await source.shutdown()
+        self.state |= source.source_state if mode != "full" else {}
+        return records
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.csv.gz"])
+async def test_a_local_file_is_read_when_its_writer_has_closed_it(tmp_path: Path, name: str) -> None:
+    inbox, data = Inbox(tmp_path, path="*"), gzip.compress(CSV) if name.endswith(".gz") else CSV
+    (tmp_path / "b.csv.part").write_bytes(CSV)
+    with (tmp_path / name).open("wb", buffering=0) as file:
+        file.write(data[:1000])
+        assert await inbox.run() == []
+        with pytest.raises(Retryable, match="a program has it open for writing"):
+            await inbox.run("full")
+        file.write(data[1000:])
+    assert await inbox.run() == ROWS
+    assert f"{name} is left for a later run" in inbox.warnings[0]
+    assert "b.csv.part is not read, because of a temporary name" in inbox.warnings[1]
+    assert await Inbox(tmp_path, path="*.part").run("full") == ROWS
+
+
+@pytest.mark.parametrize("size", [32768, CSV.index(b"\n1234,") + 3])
+async def test_a_stalled_upload_is_not_read(server: SftpFolder, tmp_path: Path, size: int) -> None:
+    inbox = Inbox(tmp_path, path=f"{server.base}/*.csv", **server.options)
+    (tmp_path / "a.csv").write_bytes(CSV[:size])
+    os.utime(tmp_path / "a.csv", (time.time() - 120,) * 2)
+    assert await inbox.run() == []
+    assert "it looks cut off" in inbox.warnings[0]
+    with pytest.raises(Retryable, match=r"still uploading.*min_age = 0"):
+        await inbox.run("full")
+    server.put("a.csv", CSV)
+    assert [await inbox.run(), await inbox.run()] == [ROWS, []]
+    server.put("a.csv", CSV + b"-1,Ulm\n")
+    assert await inbox.run() == [{"id": "-1", "town": "Ulm"}]
+
+
+async def test_a_file_that_grows_after_the_plan_is_noticed(server: SftpFolder, tmp_path: Path) -> None:
+    server.put("a.csv", CSV)
+    with pytest.raises(Permanent, match="have changed"):
+        await Inbox(tmp_path, path=f"{server.base}/a.csv", **server.options).run(
+            "full", lambda: server.put("a.csv", CSV + b"1,Ulm\n")
+        )
+
+
+async def test_a_wrong_host_key_or_login_is_explained(server: SftpFolder, sshd: SshTunnel, tmp_path: Path) -> None:
+    import asyncssh
+
+    path, good = f"{server.base}/a.csv", server.options["sftp"]
+    other = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
+    for wrong, message in (
+        (replace(good, host_key=other), "does not have the expected host key.*host_key in the table sftp"),
+        (replace(good, private_key="", password="wrong"), "refused the login"),
+    ):
+        with pytest.raises(Permanent, match=message):
+            await collect_records(CsvSource, path=path, sftp=wrong)
+    with pytest.raises(OptionErrors, match="has no host key"):
+        decode_options(CsvSource.Options, {"path": path, "sftp": {"password": {"secret": "X"}}})
+    server.put("a.csv", CSV)
+    scanned = replace(good, host_key=f"# a comment\n[{sshd.host}]:{sshd.port} {sshd.host_key}")
+    assert await Inbox(tmp_path, path=path, sftp=scanned).run("full") == ROWS
+
+
+@pytest.mark.slow
+async def test_a_cut_connection_and_a_full_disk_lose_nothing(tmp_path: Path) -> None:
+    for name in ("keys", "remote", "copy"):
+        (tmp_path / name).mkdir()
+    limited = "ForceCommand=trap '' XFSZ; ulimit -f 100; exec /usr/lib/openssh/sftp-server"
+    with run_sshd(tmp_path / "keys", limited) as ssh:
+        task = Task(tmp_path / "copy", bucket=SftpFolder(ssh, tmp_path / "remote"))
+        with pytest.raises(Retryable, match="disk is probably full"):
+            await task.write_shard(0, "0", make_rows(range(50_000)), step=50_000)
+        sink, _ = await task.open_shard(0)
+        await sink.write(make_batch(make_rows([1, 2]), None, 2))
+        (daemon,) = (child for child in psutil.Process().children() if str(ssh.port) in " ".join(child.cmdline()))
+        for process in daemon.children(recursive=True):
+            process.suspend()
+        commit = asyncio.create_task(sink.commit(None, Checkpoint(2)))
+        await asyncio.sleep(0.3)
+        for process in reversed(daemon.children(recursive=True)):
+            process.kill()
+        with pytest.raises(Retryable, match=r"the connection to the SSH server .* was lost"):
+            await commit
+        await sink.shutdown()
+        await task.run(0, [1, 2, 3])
+        task.check([1, 2, 3])
+
+
+async def test_azure_takes_a_connection_string_and_ignores_the_environment(
+    azurite: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    Container(azurite).put("a.csv", CSV)
+    for name, value in {"ACCOUNT_KEY": AZURE_KEY, "USE_EMULATOR": "true", "ENDPOINT": "http://127.0.0.1:1"}.items():
+        monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
+    azure = Azure(connection_string=f"AccountName=acct;AccountKey={AZURE_KEY};BlobEndpoint={azurite};")
+    for path in ("az://files/*.csv", "abfss://files@acct/a.csv"):
+        assert await collect_records(CsvSource, path=path, azure=azure) == ROWS
+    with pytest.raises(Permanent, match="there is no such container"):
+        await collect_records(CsvSource, path="az://none/a.csv", azure=azure)
+    for key in ("", "d3Jvbmc="):
+        with pytest.raises(Permanent, match="access is refused"):
+            await collect_records(
+                CsvSource, path="az://files/a.csv", azure=Azure(account="acct", endpoint=azurite, account_key=key)
+            )
+
+
+async def test_azure_takes_a_shared_access_signature(azurite: str) -> None:
+    Container(azurite).put("a.csv", CSV)
+    fields = {"sv": "2019-02-02", "ss": "b", "srt": "sco", "sp": "rl", "se": "2099-01-01T00:00:00Z"}
+    fields["sig"] = sign_for_azure("acct\nrl\nb\nsco\n\n2099-01-01T00:00:00Z\n\n\n2019-02-02\n")
+    azure = Azure(account="acct", endpoint=azurite, sas_token=f"?{urlencode(fields)}")
+    assert await collect_records(CsvSource, path="az://files/*.csv", azure=azure) == ROWS
