@@ -45,7 +45,7 @@ logging.getLogger("asyncssh").setLevel(logging.WARNING)  # it logs each channel
 
 
 class SshSession:
-    """An SSH session that opens on demand. `rules` must allow the server. `address`: where it is, if already checked."""
+    """An SSH session that opens on demand. `rules` must allow the server. `address`: its address, if checked."""
 
     def __init__(self, ssh: SshTunnel, rules: NetworkRules | None, address: str = "") -> None:
         self._ssh, self._rules, self._address = ssh, rules, address

@@ -57,8 +57,8 @@ class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
     `name`: as the task would name it. `label`: the name without the fixed folders of the task's path, for the records.
     `version`: an ETag or the like, if the location reports one. `modified_at`: in seconds since 1970. `inode`: stays
     the same if the file is renamed. `head`: the first bytes, if known. `unsplittable`: it cannot be read in parts.
-    `stamp`: the size and the time of the last write, of a file that can be changed in place. `is_remote`: such a file is
-    on an SFTP server; its `inode` is a hash of the stamp.
+    `stamp`: the size and the time of the last write, of a file that can be changed in place. `is_remote`: such a file
+    is on an SFTP server; its `inode` is a hash of the stamp.
     """
 
     name: str

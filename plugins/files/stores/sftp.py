@@ -263,7 +263,8 @@ class SftpFiles(FileLocation):
                 if any(matches_pattern(f"{path}/x", "/".join([*parts[:end], "*"])) for end in _list_ends(parts)):
                     yield from self._find_matches(f"{path}/", pattern)
             elif matches_pattern(path, pattern):
-                if target := status if stat.S_ISREG(mode) else self._server.stat_file(self._prefix + path):
+                target = status if stat.S_ISREG(mode) else self._server.stat_file(self._prefix + path)
+                if target is not None:
                     yield self._describe_file(self._prefix + path, target)
 
     def _describe_file(self, path: str, status: "SFTPAttrs") -> StoredFile:
