@@ -9,7 +9,8 @@ the file of each command. These files serve several commands:
     spec_files      reads task files
     local_connections   the user's own connections, and those of local nodes
     passwords       the caller's passwords and defaults for a URL
-    ssh             the key and the checked host key of an SSH tunnel
+    ssh             the key and the checked host key of an SSH tunnel or an SFTP server
+    text_files      reads keys and certificates
     startup         waits for a node that is starting on this host
     output          prints tables, JSON, CSV and warnings
     failures        exit codes, errors of commands, and problems as text

@@ -26,7 +26,7 @@ from collect_node.schema.connections import (
 from node.cli import local_connections as local
 from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitize_text
 from node.cli.output import print_items, print_result, print_warning
-from node.cli.passwords import PASSWORD_SOURCES, prompt_password, read_text_file
+from node.cli.passwords import PASSWORD_SOURCES, prompt_password
 from node.cli.secrets import Nodes, print_node_results, split_node_names
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -38,6 +38,7 @@ from node.cli.session import (
     load_node_config,
     parse_value,
 )
+from node.cli.text_files import read_text_file
 from node.spec.problems import redact_value
 from plugins.files.stores.schemes import get_store_option
 

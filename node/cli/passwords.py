@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
 from node.cli.output import print_warning
+from node.cli.text_files import read_text_file
 from plugins.files.stores.schemes import STORE_OPTIONS
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
@@ -151,16 +152,6 @@ def describe_password_sources(url: str) -> str:
     """Say where a command looks for the password of this URL, as the remedy for a refused login. May be empty."""
     sources = PASSWORD_SOURCES.get(url.partition(":")[0].lower())
     return f"the password is taken from the URL, {sources}, or a prompt on a terminal" if sources else ""
-
-
-def read_text_file(path: str | Path, label: str) -> str:
-    """Read a key or a certificate. Raises UsageError, which calls the file `label`."""
-    try:
-        return Path(path).expanduser().read_text()
-    except OSError as error:
-        raise UsageError(f"cannot read {label} {path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise UsageError(f"{label} {path} is not a text file; convert it to the PEM format") from None
 
 
 def _normalize_scheme(address: str) -> str:

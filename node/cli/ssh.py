@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from collect_node.plugin import InvalidOption
 from collect_node.schema.connections import SshTunnel
 from node.cli.failures import CommandError, UsageError
-from node.cli.passwords import read_text_file
+from node.cli.text_files import read_text_file
 from plugins.files.stores.sftp import parse_sftp_url
 from plugins.tunnel import ISOLATED_OPTIONS, SSH_TIMEOUT, explain_ssh_error, parse_host_keys, parse_private_key
 
@@ -61,8 +61,7 @@ def complete_sftp_login(
         ssh, table = parse_sftp_url(url)[0], dict(given)
     except InvalidOption as error:
         raise UsageError(f"the address {error.message}; write it as sftp://user@host/folder") from None
-    if "\n" not in (host_key := table.get("host_key") or os.environ.get("SSH_HOST_KEY", "")):
-        table["host_key"] = _choose_host_keys(ssh, host_key)
+    table["host_key"] = _choose_host_keys(ssh, table.get("host_key") or os.environ.get("SSH_HOST_KEY"))
     if key_file or not table.keys() & {"password", "private_key"}:
         if not (key_file or os.environ.get("SSH_PASSWORD")):
             defaults = (Path(os.path.expanduser(name)) for name in DEFAULT_KEY_FILES * (not is_stored))  # noqa: PTH111 -- never raises

@@ -175,10 +175,9 @@ def _build_store_options(url: str, user: str, password: str, query: str, given: 
     if option != "azure":
         return table | given
     try:
-        azure = decode_options(Azure, table | given)
-    except OptionErrors as error:
-        problem = error.problems[0]
-        raise InvalidOption(f"options/azure{problem.pointer}", problem.message) from None
+        azure = msgspec.convert(table | given, Azure)
+    except msgspec.ValidationError as error:
+        raise InvalidOption("options/azure", f"is not valid: {error}") from None
     return {name: value for name, value in asdict(azure.resolve_account(url)).items() if value}
 
 

@@ -44,7 +44,7 @@ from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileOptions, FilterFactory, spread_evenly
 from plugins.files.stores.compression import detect_codec
-from plugins.files.stores.inputs import InputFile, list_inputs
+from plugins.files.stores.inputs import InputFile
 
 PARSE_TIMEOUT = 900.0
 """Seconds. A sheet of the largest size that fits into memory takes about a minute."""
