@@ -63,10 +63,7 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
 def check_store(options: PathOptions, *other_schemes: str) -> None:
     """Raise InvalidOption unless the path is below a root, in any remote store, or has one of the other schemes."""
     check_address(options.path, (*STORE_OPTIONS, *other_schemes))
-    if isinstance(access := resolve_access(options), Azure) and not (access.url or access.connection_string):
-        raise InvalidOption("azure", "names no storage account", remedy="set account in the table azure")
-    if isinstance(access, Sftp):
-        access.check_complete()
+    resolve_access(options)  # the credentials are checked later, because a connection may add them
 
 
 def resolve_access(options: PathOptions) -> Any:

@@ -97,7 +97,8 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         """Raise Permanent if the values of the secrets are malformed. Call it after `resolve_account`."""
         if self.connection_string or not self.url or (self.account_key and not self.account):
             problem = "the connection string needs AccountName and AccountKey, or a SharedAccessSignature"
-            raise Permanent(problem if self.connection_string else "azure.account is missing", code="options")
+            missing = "no storage account is named; set account in the table azure"
+            raise Permanent(problem if self.connection_string else missing, code="options")
         try:
             base64.b64decode(self.account_key, validate=True)
         except ValueError:

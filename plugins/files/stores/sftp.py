@@ -51,12 +51,12 @@ class Sftp(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     passphrase: Annotated[Secret, about("The passphrase of that key.", {"secret": "SFTP_PASSPHRASE"})] = ""
 
     def check_complete(self) -> None:
-        """Raise InvalidOption if the server or the user cannot be authenticated."""
+        """Raise Permanent if the server or the user cannot be authenticated."""
         if not self.host_key:
             remedy = "set host_key in the table sftp; `ssh-keyscan HOST` prints it, and the server's admin confirms it"
-            raise InvalidOption("sftp", "has no host key, so the server cannot be verified", remedy=remedy)
+            raise Permanent(f"the task has no host key, so the SFTP server cannot be verified; {remedy}", code="ssh")
         if not (self.password or self.private_key):
-            raise InvalidOption("sftp", "has no credential", remedy="set password or private_key in the table sftp")
+            raise Permanent("the SFTP login is missing; set password or private_key in the table sftp", code="ssh")
 
 
 def parse_sftp_url(url: str) -> tuple[SshTunnel, str, str]:
@@ -219,6 +219,7 @@ class SftpServer:
 
 async def open_server(context: PluginContext, url: str, options: Sftp) -> SftpServer:
     """Raises CollectError if the node may not connect to the server."""
+    options.check_complete()
     server = parse_sftp_url(url)[0]
     return SftpServer(url, options, await resolve_host(context.network, server.host, server.port))
 

@@ -18,7 +18,6 @@ from collect_node.schema.connections import SshTunnel
 from plugins.files.formats.csv import CsvSource
 from plugins.files.stores import uploads
 from plugins.files.stores.clouds import Azure
-from plugins.option_decoding import OptionErrors, decode_options
 from tests.plugins.buckets import Container, SftpFolder
 from tests.plugins.files.test_remote_files import CSV, ROWS, collect_records
 from tests.plugins.files.test_tidy_folders import Task, make_batch, make_rows
@@ -104,12 +103,11 @@ async def test_a_wrong_host_key_or_login_is_explained(server: SftpFolder, sshd: 
     other = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
     for wrong, message in (
         (replace(good, host_key=other), "does not have the expected host key.*host_key in the table sftp"),
+        (replace(good, host_key=""), "has no host key"),
         (replace(good, private_key="", password="wrong"), "refused the login"),
     ):
         with pytest.raises(Permanent, match=message):
             await collect_records(CsvSource, path=path, sftp=wrong)
-    with pytest.raises(OptionErrors, match="has no host key"):
-        decode_options(CsvSource.Options, {"path": path, "sftp": {"password": {"secret": "X"}}})
     server.put("a.csv", CSV)
     scanned = replace(good, host_key=f"# a comment\n[{sshd.host}]:{sshd.port} {sshd.host_key}")
     assert await Inbox(tmp_path, path=path, sftp=scanned).run("full") == ROWS
