@@ -11,7 +11,6 @@ closed when it is idle. The agent, the keys and the SSH configuration of the nod
 import asyncio
 import contextlib
 import logging
-import re
 import socket
 import struct
 from collections.abc import Callable
@@ -39,7 +38,7 @@ ISOLATED_OPTIONS: dict[str, Any] = {
     "gss_host": None,
 }
 """Options of asyncssh that keep it from using anything of the account under which it runs."""
-_HOST_KEY = re.compile(r"^\s*(?:[^#@\s]\S* )?((?:ssh|ecdsa|sk)-\S+ AAAA\S+)", re.MULTILINE)
+_KEY_TYPES = ("ssh-", "ecdsa-", "sk-")
 
 logging.getLogger("asyncssh").setLevel(logging.WARNING)  # it logs each channel
 
@@ -233,11 +232,11 @@ async def _create_socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def parse_host_keys(text: str) -> "list[SSHKey]":
-    """Parse public keys, one on each line, which may begin with a host. Raises ValueError, also if there is none."""
+    """Parse public keys, one on each line. Raises ValueError, also if there is none."""
     import asyncssh
 
     try:
-        keys = [asyncssh.import_public_key(key) for key in _HOST_KEY.findall(text)]
+        keys = [asyncssh.import_public_key(line) for line in text.splitlines() if line.startswith(_KEY_TYPES)]
     except ValueError:
         keys = []
     if not keys:

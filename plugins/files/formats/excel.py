@@ -314,7 +314,7 @@ class ExcelSource(SequenceSource[ExcelOptions]):
             self.options = given
 
     def _discover_schema(self) -> Schema:
-        return self._infer_schema([Segment(file) for file in list_inputs(self._location, self._input_options)])
+        return self._infer_schema([Segment(file) for file in self._list_inputs()])
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         """Merge the types of the workbooks. Each knows its own from all its cells."""

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import functools
 import os
+import re
 import stat
 import threading
 import zlib
@@ -35,6 +36,8 @@ CALL_TIMEOUT = 120.0
 """Seconds for one call, which transfers up to 8 MiB."""
 MAX_DEPTH = 64
 """The most levels of folders that `**` follows."""
+_HOST_KEY = re.compile(r"^\s*(?:[^#@\s]\S* )?((?:ssh|ecdsa|sk)-\S+ AAAA\S+)", re.MULTILINE)
+"""`ssh-keyscan` prints the host before each key."""
 
 Result = TypeVar("Result")
 
@@ -144,6 +147,7 @@ class SftpServer:
     def __init__(self, url: str, options: Sftp, address: str) -> None:
         server, self.base, self.path = parse_sftp_url(url)
         credentials = {name: value or None for name, value in msgspec.structs.asdict(options).items()}
+        credentials["host_key"] = "\n".join(_HOST_KEY.findall(options.host_key))
         self._key = msgspec.structs.replace(server, **credentials), address or server.host
         self._top = "./" if self.base.endswith("/~/") else "/"
 

@@ -29,7 +29,7 @@ class SftpStore(FileStore):
     def read_file(self, name: str) -> bytes | None:
         async def read_whole(client: "SFTPClient", at: str) -> bytes:
             async with client.open(at, "rb") as file:
-                data: bytes = await file.read()  # type: ignore[assignment]  # the file is binary
+                data: bytes = await file.read()
                 return data
 
         with contextlib.suppress(FileNotFoundError):

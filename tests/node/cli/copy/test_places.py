@@ -5,7 +5,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import duckdb
 import pytest
 
 from tests.plugins.buckets import Place, SftpFolder, remote
@@ -38,4 +37,5 @@ def test_files_go_there_and_back(remote: Place, tmp_path: Path) -> None:
     collect("connections", "add", "far", f"{remote.base}/lake", "--local", *login)
     assert "a/" in collect("connections", "streams", "far", "--local")
     collect("copy", "far:**/*.parquet", "back.csv")
-    assert duckdb.sql(f"SELECT count(*), sum(id) FROM '{tmp_path}/back.csv'").fetchone() == (5000, sum(range(5000)))
+    rows = (tmp_path / "back.csv").read_text().splitlines()
+    assert sorted(rows) == sorted((tmp_path / "a.csv").read_text().splitlines())
