@@ -105,7 +105,7 @@ class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
 
 
 class ClickHouseSink(Sink[ClickHouseSinkOptions]):
-    """Tables of ClickHouse: append, replace, or upsert by key behind a view."""
+    """Tables of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = frozenset({"password", "timeout"})

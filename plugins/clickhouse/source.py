@@ -43,7 +43,7 @@ class ClickHouseSourceOptions(ClickHouseOptions, kw_only=True):
 
 
 class ClickHouseSource(Source[ClickHouseSourceOptions]):
-    """Tables and views of ClickHouse."""
+    """Tables and views of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     operational_options = frozenset({"password", "timeout"})
     stream_options = ("table",)
