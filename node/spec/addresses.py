@@ -45,6 +45,8 @@ ARCHIVE_SUFFIXES = (".zip", *_TAR_SUFFIXES)
 COMPRESSION_SUFFIXES = (*ARCHIVE_SUFFIXES, *_CODEC_SUFFIXES)
 SOURCE_FORMATS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml", *DATABASE_FILES)
 SINK_FORMATS = ("parquet", "csv", "jsonl", *DATABASE_FILES)
+LAKE_FORMATS = ("delta", "iceberg")
+"""Table formats. A table is a folder without a suffix, so its address names the format: `delta:lake/orders`."""
 
 _SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://|(duckdb|sqlite):", re.IGNORECASE)
 
@@ -59,6 +61,12 @@ def get_scheme(address: str) -> str:
     return (match[1] or match[2]).lower() if match else ""
 
 
+def split_lake_format(address: str) -> tuple[str, str]:
+    """Split `delta:PATH` or `delta+s3://...` into the format and the place. The format is "" for other addresses."""
+    match = re.match(rf"({'|'.join(LAKE_FORMATS)})(?::(?://)?|\+(?=\w+://))(?=.)", address, re.IGNORECASE)
+    return (match[1].lower(), address[match.end() :]) if match else ("", address)
+
+
 def split_suffix(address: str) -> tuple[str, str]:
     """Return the suffixes of the format and of the compression, such as (".csv", ".gz"). Each may be empty."""
     path = urlsplit(address).path if get_scheme(address) in ("http", "https") else address
@@ -70,6 +78,8 @@ def split_suffix(address: str) -> tuple[str, str]:
 
 def build_source(address: str, file_format: str = "") -> dict[str, Any]:
     """Build the `[source]` table. `file_format` overrides the suffix. Raises InvalidAddress."""
+    if file_format in LAKE_FORMATS:
+        return _build_file(address, file_format)
     scheme = get_scheme(address)
     suffix, _ = split_suffix(address)
     chosen = file_format or SUFFIXES.get(suffix, "")
@@ -86,6 +96,8 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
 
 def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
     """Build the `[sink]` table. A path without a suffix is a folder, by default of Parquet. Raises InvalidAddress."""
+    if file_format in LAKE_FORMATS:
+        return _build_file(address, file_format)
     if get_scheme(address) not in ("", "file", *STORE_OPTIONS):
         return _build_server(address)
     suffix, compression = split_suffix(address)

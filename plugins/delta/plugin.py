@@ -5,27 +5,36 @@ from plugins.delta.table import DeltaLakeTable
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
 from plugins.lakes.table import LakeOptions, LakeSinkOptions
+from plugins.files.stores.clouds import Azure
+
+SCHEMES = ("s3", "az", "abfs", "abfss")
 
 
 class DeltaSourceOptions(LakeOptions, kw_only=True):
+    azure: Azure | None = None
+    schemes = SCHEMES
+
     def __post_init__(self) -> None:
         super().__post_init__()
         require_package("path", "deltalake", "delta")
 
 
 class DeltaSinkOptions(LakeSinkOptions, kw_only=True):
+    azure: Azure | None = None
+    schemes = SCHEMES
+
     def __post_init__(self) -> None:
         super().__post_init__()
         require_package("path", "deltalake", "delta")
 
 
 class DeltaSource(LakeSource[DeltaSourceOptions]):
-    """A Delta Lake table, in a folder or on S3."""
+    """A Delta Lake table, in a folder, on S3 or in Azure."""
 
     table_class = DeltaLakeTable
 
 
 class DeltaSink(LakeSink[DeltaSinkOptions]):
-    """A Delta Lake table, in a folder or on S3."""
+    """A Delta Lake table, in a folder, on S3 or in Azure."""
 
     table_class = DeltaLakeTable

@@ -17,7 +17,7 @@ import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Schema, Type, types
 from collect_node.plugin.exact_json import to_text
-from plugins.files.stores.address import is_url
+from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, read_parquet
@@ -97,10 +97,10 @@ class DeltaLakeTable(LakeTable[Any]):
     async def open(cls, context: PluginContext, writer: str = "") -> Self:
         table, path = await super().open(context, writer), context.options.path
         if is_url(path):
-            s3 = context.options.s3 or S3()
-            bucket, _, folder = path.removeprefix("s3://").partition("/")
-            table.uri = f"s3://{bucket}/{quote(folder)}"
-            table.storage = build_storage_options(s3, await check_network(context, s3))
+            access = resolve_access(context.options)
+            authority, _, folder = path.partition("://")[2].partition("/")
+            table.uri = f"{'s3' if isinstance(access, S3) else 'az'}://{authority.partition('@')[0]}/{quote(folder)}"
+            table.storage = build_storage_options(access, await check_network(context, access))
         else:
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
             table.uri = context.roots.resolve(path).as_uri()

@@ -117,6 +117,13 @@ class LakeSink(Sink[OptionsT]):
     async def _update_state(self, task: str, change: Callable[[TaskState], TaskState]) -> None:
         await self._run((await self._open_task(task)).folder.state.update, change)
 
+    async def _update_record(self, task: str, name: str, **fields: Any) -> None:
+        def change_record(state: TaskState) -> TaskState:
+            changed = {name: replace(state.tables[name], **fields)} if name in state.tables else {}
+            return replace(state, tables=state.tables | changed)
+
+        await self._update_state(task, change_record)
+
     def _name_table(self, stream: str) -> str:
         return stream if self._create_sink else ""
 
@@ -324,10 +331,7 @@ class LakeSink(Sink[OptionsT]):
             if name in state.pending or not (loss := describe_loss(snapshot, record, min_rows=record.rows)):
                 continue
             if accept:
-                accepted = {name: replace(record, marker=snapshot.marker if snapshot else 0, rows=0)}
-                await self._update_state(
-                    task, lambda now, accepted=accepted: replace(now, tables=now.tables | accepted)
-                )  # type: ignore[misc]  # it binds the variable
+                await self._update_record(task, name, marker=snapshot.marker if snapshot else 0, rows=0)
             elif await self._read_state(task) == state:  # otherwise another node is committing
                 return f"{name}: {loss}" if name else loss
         return ""
@@ -384,11 +388,6 @@ class LakeSink(Sink[OptionsT]):
         from plugins.lakes.copies import repair_rows
 
         table, name = await self._open_copy(copy), self._name_table(copy.stream)
-
-        def lower_count(state: TaskState) -> TaskState:
-            known = {at: replace(record, rows=rows or 0) for at, record in state.tables.items() if at == name}
-            return replace(state, tables=state.tables | known)
-
         if (rows := await self._run(repair_rows, table, copy, repair)) is not None:
-            await self._update_state(copy.task, lower_count)
+            await self._update_record(copy.task, name, rows=rows)
         return rows is not None

@@ -14,7 +14,7 @@ import msgspec
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, report_ignored
-from plugins.files.stores.address import check_address, open_store
+from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.partitions import check_partition
@@ -38,13 +38,14 @@ class LakeOptions(PluginOptions, kw_only=True):
         ),
     ]
     s3: S3 | None = None
+    schemes: ClassVar[tuple[str, ...]] = ("s3",)
 
     def __post_init__(self) -> None:
-        check_address(self.path, ("s3",))
+        check_address(self.path, self.schemes)
+        check_store(self)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.s3 is not None and not self.path.startswith("s3://"):
-            yield report_ignored("s3", "unless path begins with s3://")
+        return find_ignored_access(self)
 
 
 class LakeSinkOptions(LakeOptions, kw_only=True):

@@ -34,6 +34,7 @@ TABLE_OPTIONS = {
 }  # fmt: skip
 """Plugin -> its option that names a table."""
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
+_OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,6 +54,18 @@ class CopyArguments:
     settings: tuple[str, ...] = ()
     follow: bool = False
     keep_slot: bool = False
+
+    def __post_init__(self) -> None:
+        """Turn `delta:PATH`, and the folder of an existing Delta table, into a path with a format."""
+        for role in ("source", "sink"):
+            named, address = addresses.split_lake_format(getattr(self, role))
+            given = getattr(self, f"{role}_format")
+            if named and given not in ("", named):
+                raise UsageError(f"{role}: the address says {named}, but the format is {given}; change one of them")
+            if os.path.isdir(f"{os.path.expanduser(address)}/_delta_log"):  # noqa: PTH111, PTH112 -- never raise
+                named, address = named or "delta", address.rstrip("/")
+            object.__setattr__(self, role, address)
+            object.__setattr__(self, f"{role}_format", given or named)
 
 
 @dataclass(kw_only=True)
@@ -172,7 +185,7 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     except (addresses.InvalidAddress, ValueError) as error:
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None
-    if file_format and table["plugin"] not in FILE_PLUGINS and file_format not in addresses.DATABASE_FILES:
+    if file_format and table["plugin"] not in FILE_PLUGINS and file_format not in _OTHER_FORMATS:
         raise UsageError(
             f"{'--source-format' if role == 'source' else '--format'} applies to files, not to this {role}"
         )
@@ -269,6 +282,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     """Tell the sink where the table goes: into a table, a subfolder, or the single file."""
     name, is_several = arguments.sink_table or table, table == PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
+    is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(is_several or arguments.sink_table or address[-1] == "/")
     if is_several and (PLACEHOLDER not in name or (sink["plugin"] in FILE_PLUGINS and is_single)):
         place = f"--sink-table {name}" if arguments.sink_table else "the sink"
         remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
@@ -277,7 +291,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     if option := TABLE_OPTIONS.get(sink["plugin"]):
         schema, dot, rest = arguments.sink_table.partition(".")
         sink |= {"schema": schema, option: rest} if dot and option == "table" and "url" in sink else {option: name}
-    elif sink["plugin"] in FILE_PLUGINS and not is_single:
+    elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
         if PLACEHOLDER not in address:
             folder = name if PLACEHOLDER in name else fill_stream_name({"path": PLACEHOLDER}, name)["path"]
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"

@@ -187,13 +187,18 @@ class Bucket:
         return None if status else Retryable(unreachable, code="unreachable")
 
 
-def build_storage_options(options: S3, address: str) -> dict[str, str]:
+def build_storage_options(options: S3 | Azure, address: str) -> dict[str, str]:
     """Return the options for a library that has its own copy of obstore's client, as deltalake does."""
-    keys = {"aws_access_key_id": options.access_key, "aws_secret_access_key": options.secret_key}
-    keys = keys | {"aws_session_token": options.session_token} if options.session_token else keys
-    client = {name: str(value) for name, value in _pin_to_endpoint(options.url, address).items() if value}
-    signing = keys if options.access_key else {"aws_skip_signature": "true"}
-    return {"aws_endpoint_url": options.url, "aws_region": options.region, **signing, **client}
+    if isinstance(options, S3):
+        place = {"aws_endpoint_url": options.url, "aws_region": options.region}
+        keys = {"aws_access_key_id": options.access_key, "aws_secret_access_key": options.secret_key}
+        keys["aws_session_token"] = options.session_token
+    else:
+        place = {"azure_storage_endpoint": options.url, "azure_storage_account_name": options.account or "account"}
+        keys = {"azure_storage_account_key": options.account_key, "sas_token": options.sas_token.rpartition("?")[2]}
+    signing = keys if any(keys.values()) else {"skip_signature": "true"}
+    settings = {**place, **signing, **_pin_to_endpoint(options.url, address)}
+    return {name: str(value) for name, value in settings.items() if value}
 
 
 class BucketFiles(FileLocation):

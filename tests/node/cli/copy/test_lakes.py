@@ -1,0 +1,65 @@
+"""`collect copy` and `collect diff` with Delta Lake tables, judged by the package deltalake and by psql."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+from deltalake import DeltaTable
+
+from tests.node.cli.copy.conftest import COMMAND, run_copy
+from tests.node.cli.copy.test_follow import follow_source, wait_for
+from tests.node.cli.copy.test_servers import create_database, run_psql
+from tests.plugins.lakes.formats import read_delta
+
+SHOP = """
+    CREATE TABLE notes (id int PRIMARY KEY, n numeric, body text, at timestamptz DEFAULT now(), tag uuid, extra jsonb);
+    ALTER TABLE notes ALTER body SET STORAGE EXTERNAL;
+    INSERT INTO notes SELECT n, n / 3.0, repeat(n::text, 9000), now(), gen_random_uuid(), '{"a": [1]}'
+    FROM generate_series(1, 9) n;
+    CREATE TABLE tags (id int PRIMARY KEY); INSERT INTO tags VALUES (1); CREATE TABLE nothing (id int PRIMARY KEY)
+"""
+CHANGES = """
+    UPDATE notes SET n = 0 WHERE id = 1; UPDATE notes SET id = 20 WHERE id = 2; DELETE FROM notes WHERE id = 3;
+    TRUNCATE tags; INSERT INTO tags VALUES (2)
+"""
+
+
+def run_diff(*arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*COMMAND[:-1], "diff", *arguments], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+def test_a_file_goes_into_a_table_and_back() -> None:
+    Path("a.csv").write_text(text := "id,name\n1,a\n2,b\n")
+    for arguments in (("a.csv", "delta:table"), ("a.csv", "table/"), ("table", "b.csv")):
+        assert (result := run_copy(*arguments)).returncode == 0, result.stderr
+    assert Path("b.csv").read_text() == text
+    assert run_diff("a.csv", "table", "--key", "id").returncode == 0
+    DeltaTable("table").update({"name": "'x'"}, predicate="id = 1")
+    assert run_diff("a.csv", "table", "--key", "id").returncode == 1
+    assert "--yes" in run_copy("b.csv", "table").stderr
+    assert (result := run_copy("b.csv", "table", "--yes")).returncode == 0, result.stderr
+    assert sorted(read_delta(Path(), "table")["name"].to_pylist()) == ["a", "b"]
+
+
+def test_a_database_is_copied_and_mirrored(postgresql_logical: str) -> None:
+    shop = create_database(postgresql_logical, SHOP)
+
+    def is_equal(lake: str) -> bool:
+        notes = read_delta(Path(lake), "notes").to_pylist()
+        rows = [f"{row['id']}|{row['n']}|{row['body']}" for row in sorted(notes, key=lambda row: row["id"])]
+        tags = [str(row["id"]) for row in read_delta(Path(lake), "tags").to_pylist()]
+        return rows + tags == run_psql(shop, "SELECT id, n, body FROM notes ORDER BY id; SELECT * FROM tags")
+
+    assert (result := run_copy(shop, "delta:copy")).returncode == 0, result.stderr
+    assert is_equal("copy")
+    assert read_delta(Path("copy"), "nothing").column_names == ["id"]
+    assert (result := run_diff(shop, "delta:copy")).returncode == 0, result.stdout + result.stderr
+    with follow_source(shop, "delta:mirror"):
+        wait_for(lambda: is_equal("mirror"))
+        run_psql(shop, CHANGES)
+        wait_for(lambda: is_equal("mirror"))
+        run_psql(shop, "ALTER TABLE notes DROP tag, ADD more int DEFAULT 1")
+        wait_for(lambda: read_delta(Path("mirror"), "notes").column_names[-3:] == ["at", "extra", "more"])
+    assert is_equal("mirror")
+    assert (result := run_diff(shop, "delta:mirror")).returncode == 0, result.stdout + result.stderr
