@@ -90,6 +90,7 @@ nav:
           - REST APIs: plugins/http.md
           - CSV: plugins/csv.md
           - Parquet: plugins/parquet.md
+          - Delta Lake: plugins/delta.md
           - JSON Lines: plugins/jsonl.md
           - JSON: plugins/json.md
           - Excel: plugins/excel.md

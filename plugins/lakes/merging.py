@@ -37,7 +37,8 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
             f"or run `{table.context.refresh_command}` to replace the table",
             code="partition",
         )
-    marks = [Field(DELETED_AT, Type("timestamp"))] if pending.on_delete == "soft_delete" and staged.columns else []
+    is_marked = pending.on_delete == "soft_delete" and bool(staged.columns or stored.fields)
+    marks = [Field(DELETED_AT, Type("timestamp"))] * is_marked
     versions = [format_columns(stored.fields, ()), staged.columns, format_columns(marks, ())]
     known, needed = stored.index_fields(), {split_time_unit(text)[0] for text in staged.partition}
     fields: dict[str, Field] = {}

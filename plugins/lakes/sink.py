@@ -66,7 +66,7 @@ class LakeSink(Sink[OptionsT]):
         """By table and load."""
         self._actions: list[tuple[str, ChangeStep]] = []
         """The loads that begin or end with the next commit."""
-        self._records = 0
+        self._records, self._is_committing = 0, False
 
     @classmethod
     async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Self | None:
@@ -206,12 +206,16 @@ class LakeSink(Sink[OptionsT]):
             await self._run(buffer.add_truncation)
         elif step.action == "swap" and self._is_mirror:
             self._actions.append((name, step))
+        elif not (batch.records or self._shard.changes) and batch.start is None and batch.end is None:
+            await self.commit(None, Checkpoint())  # an empty stream gets no commit from the node, but needs its table
         if sum(at.buffered_bytes for at in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
+        self._is_committing = True
         await self._run(self._commit_files, expected, to)
+        self._is_committing = False
 
     def _commit_files(self, expected: Position, to: Checkpoint) -> None:
         from plugins.lakes.publishing import join_staged
@@ -282,8 +286,8 @@ class LakeSink(Sink[OptionsT]):
         return self._publisher.add_commits(state, commits, self._shard.generation)
 
     async def shutdown(self) -> None:
-        buffers, self._buffers = self._buffers, {}
-        for buffer in buffers.values():
+        """A cancelled commit goes on in its thread, and must find all its files."""
+        for buffer in () if self._is_committing else [*self._buffers.values()]:
             with contextlib.suppress(CollectError):  # no commit names these files
                 await self._run(buffer.discard_files)
 

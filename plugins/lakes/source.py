@@ -65,7 +65,7 @@ class LakeSource(Source[OptionsT]):
         version, first, skipped = position or context.shard.start
         table, snapshot = await self._load_table(version)
         files, schema = sorted(snapshot.files, key=lambda file: file.name), snapshot.schema
-        if position is None:
+        if position is None and not snapshot.rows:
             yield Batch("", [], None, None, schema=schema)
         for index in range(first, context.shard.end[1]):
             tables, done = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(schema)), 0

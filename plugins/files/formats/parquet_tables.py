@@ -196,8 +196,9 @@ def split_rows(tables: Sequence[tuple[pa.Table, pa.Array]], schema: pa.Schema) -
 
 
 def open_part(stream: IO[bytes]) -> pq.ParquetFile:
-    """Open a file that the sink has written."""
-    return pq.ParquetFile(pa.PythonFile(stream, "r"), buffer_size=READ_BUFFER_BYTES, pre_buffer=False)
+    """Open a part, or a data file of a lake table. In nanoseconds, Spark's timestamps after 2262 would overflow."""
+    file = pa.PythonFile(stream, "r")
+    return pq.ParquetFile(file, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, coerce_int96_timestamp_unit="us")
 
 
 def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Iterator[pa.Table]:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import clickhouse_connect
+import deltalake
 import duckdb
 import msgspec
 import pyarrow as pa
@@ -82,6 +83,12 @@ def insert_into_clickhouse(folder: Path, table: pa.Table) -> None:
 
 
 LOADS: dict[str, Load] = {
+    "delta": Load(
+        "delta",
+        lambda _: {"path": "t"},
+        lambda folder, table: deltalake.write_deltalake(folder / "t", table),
+        lambda folder: deltalake.DeltaTable(folder / "t").count(),
+    ),
     "clickhouse": Load(
         "clickhouse",
         lambda folder: {"url": create_clickhouse_database(folder).url, "table": "t"},

@@ -34,9 +34,9 @@ def test_a_file_goes_into_a_table_and_back() -> None:
     for arguments in (("a.csv", "delta:table"), ("a.csv", "table/"), ("table", "b.csv")):
         assert (result := run_copy(*arguments)).returncode == 0, result.stderr
     assert Path("b.csv").read_text() == text
-    assert run_diff("a.csv", "table", "--key", "id").returncode == 0
+    assert run_diff("a.csv", "table").returncode == 0
     DeltaTable("table").update({"name": "'x'"}, predicate="id = 1")
-    assert run_diff("a.csv", "table", "--key", "id").returncode == 1
+    assert run_diff("a.csv", "table").returncode == 1
     assert "--yes" in run_copy("b.csv", "table").stderr
     assert (result := run_copy("b.csv", "table", "--yes")).returncode == 0, result.stderr
     assert sorted(read_delta(Path(), "table")["name"].to_pylist()) == ["a", "b"]
