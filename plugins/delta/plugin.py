@@ -2,10 +2,10 @@
 
 from collect_node.plugin.options import require_package
 from plugins.delta.table import DeltaLakeTable
+from plugins.files.stores.clouds import Azure
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
 from plugins.lakes.table import LakeOptions, LakeSinkOptions
-from plugins.files.stores.clouds import Azure
 
 SCHEMES = ("s3", "az", "abfs", "abfss")
 

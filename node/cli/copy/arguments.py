@@ -282,7 +282,9 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     """Tell the sink where the table goes: into a table, a subfolder, or the single file."""
     name, is_several = arguments.sink_table or table, table == PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
-    is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(is_several or arguments.sink_table or address[-1] == "/")
+    is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(
+        is_several or arguments.sink_table or address[-1] == "/"
+    )
     if is_several and (PLACEHOLDER not in name or (sink["plugin"] in FILE_PLUGINS and is_single)):
         place = f"--sink-table {name}" if arguments.sink_table else "the sink"
         remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
