@@ -29,12 +29,12 @@ class DeltaSinkOptions(LakeSinkOptions, kw_only=True):
 
 
 class DeltaSource(LakeSource[DeltaSourceOptions]):
-    """A Delta Lake table, in a folder, on S3 or in Azure."""
+    """A Delta Lake table, in a folder, on S3 or in Azure. Tested against deltalake, SeaweedFS and Azurite."""
 
     table_class = DeltaLakeTable
 
 
 class DeltaSink(LakeSink[DeltaSinkOptions]):
-    """A Delta Lake table, in a folder, on S3 or in Azure."""
+    """A Delta Lake table, in a folder, on S3 or in Azure. Tested against deltalake, SeaweedFS and Azurite."""
 
     table_class = DeltaLakeTable
