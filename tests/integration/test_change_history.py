@@ -28,8 +28,10 @@ from tests.integration.test_postgresql_changes import (
     start_replication,
 )
 from tests.integration.test_postgresql_changes import task as task  # noqa: PLC0414 -- a fixture
+from tests.plugins.buckets import Place, remote
 from tests.scenarios.mesh import fetch_shards, wait_until
-from tests.servers import open_bucket
+
+__all__ = ["remote"]
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SMALL_BANK = BANK.replace("25000", "500")
@@ -191,15 +193,14 @@ async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: s
         )
 
 
-async def test_a_bucket_holds_a_history(task: Replication, s3: str, tmp_path: Path) -> None:
-    name, keys = uuid.uuid4().hex, {"access_key": "me", "secret_key": {"secret": "S3"}}
-    await task.client.request("PUT", "/v1/secrets/S3", object, json={"value": "secret"})
-    sink = {"plugin": "parquet", "path": f"s3://files/{name}", "s3": {"endpoint": s3, **keys}}
-    await task.run_task(SMALL_BANK, sink=sink)
+async def test_a_bucket_holds_a_history(task: Replication, remote: Place, tmp_path: Path) -> None:
+    name, ((option, table),) = uuid.uuid4().hex, remote.tables.items()
+    (key,) = table.keys() & {"secret_key", "account_key", "private_key"}
+    await task.client.request("PUT", "/v1/secrets/STORE", object, json={"value": table[key]})
+    table = {setting: value for setting, value in table.items() if value} | {key: {"secret": "STORE"}}
+    await task.run_task(SMALL_BANK, sink={"plugin": "parquet", "path": f"{remote.base}/{name}", option: table})
     await task.run_task(generate_workload("s3"))
-    for item in (bucket := open_bucket(s3)).list(name).collect():
-        (file := tmp_path / item["path"]).parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(bytes(bucket.get(item["path"]).bytes()))
+    remote.download(name, tmp_path / name)
     assert list_differences(task, read_files(tmp_path / name, "parquet")) == []
 
 

@@ -22,10 +22,10 @@ from plugins.files.stores.store import FolderStore
 from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
 from plugins.sql.sink import SqlSink
-from tests.plugins.buckets import Files
+from tests.plugins.buckets import Place, remote
 from tests.plugins.databases import ScratchDatabase, base
 
-__all__ = ["base"]
+__all__ = ["base", "remote"]
 
 NEW, OLD = "2026-01-01T00:00:00Z", "2001-01-01T00:00:00Z"
 ROWS = [("zoë", NEW), ("Zoe", NEW), ('two\n"lines"', None), ("old", OLD), ("zoë", NEW), ("five", NEW)]
@@ -141,10 +141,9 @@ async def test_a_part_that_was_taken_away_does_not_stop_an_erasure(tmp_path: Pat
     assert await stored.erase("who", "zoë") == 2
 
 
-async def test_records_are_erased_from_a_bucket(s3: str) -> None:
-    bucket = Files(s3)
-    stored = SinkUnderTest(JsonlSink, path="s3://files/out/one.jsonl", s3=bucket.access)
-    await stored.check_erasure(lambda: READERS[JsonlSink](bucket.open_store("out").read_file("one.jsonl") or b""))
+async def test_records_are_erased_from_a_bucket(remote: Place) -> None:
+    stored = SinkUnderTest(JsonlSink, path=f"{remote.base}/out/one.jsonl", **remote.options)
+    await stored.check_erasure(lambda: READERS[JsonlSink](remote.read_files("out")["one.jsonl"]))
 
 
 @pytest.mark.parametrize("kind", ["text", "timestamp"])

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from collect_node.plugin import Batch, Permanent
@@ -15,12 +14,12 @@ from collect_node.plugin.testing import TASK_ID
 from plugins.diff.repair import repair_rows
 from plugins.http.sink import WebhookSink
 from tests.integration.test_type_routes import open_system
-from tests.plugins.buckets import Files, bucket
+from tests.plugins.buckets import PLACES, open_place
 from tests.plugins.databases import ScratchDatabase, base
 from tests.plugins.diff.routes import Route, summarize
 from tests.plugins.diff.test_routes import DATABASES
 
-__all__ = ["base", "bucket"]
+__all__ = ["base"]
 SOURCE = {"plugin": "sql", "path": "source.db", "table": "t"}
 
 
@@ -100,10 +99,14 @@ async def test_a_repair_never_overwrites_a_newer_row(request: pytest.FixtureRequ
 
 
 @pytest.mark.parametrize("plugin", ["parquet", "csv", "jsonl"])
-@pytest.mark.parametrize("place", ["folder", "file", "bucket"])
-async def test_only_published_files_count(bucket: Files, folder: Path, plugin: str, place: str) -> None:
+@pytest.mark.parametrize("place", ["folder", "file", *PLACES])
+async def test_only_published_files_count(
+    request: pytest.FixtureRequest, folder: Path, plugin: str, place: str
+) -> None:
     sink: dict[str, Any] = {"plugin": plugin, "path": f"out.{plugin}" if place == "file" else "out"}
-    sink |= {"path": "s3://files/out", "s3": msgspec.to_builtins(bucket.access)} if place == "bucket" else {}
+    if place in PLACES:
+        remote = open_place(request, place)
+        sink |= {"path": f"{remote.base}/out", **remote.tables}
     route = Route(folder, SOURCE, sink, mode="append")
     assert (await route.compare()).counts == {"missing": 2}
     await route.copy()

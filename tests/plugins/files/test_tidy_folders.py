@@ -36,6 +36,7 @@ from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.bucket_store import BucketStore
+from plugins.files.stores.sftp_store import SftpStore
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import manifest, merging
 from plugins.files.writing.commits import list_run_folders
@@ -147,7 +148,7 @@ def watch_store(before_call: Callable[[str], None], names: tuple[str, ...] = CHA
         return call
 
     with pytest.MonkeyPatch.context() as patch:
-        for store, name in itertools.product((FolderStore, BucketStore), names):
+        for store, name in itertools.product((FolderStore, BucketStore, SftpStore), names):
             patch.setattr(store, name, wrap(name, getattr(store, name)))
         yield
 

@@ -1,4 +1,4 @@
-"""`collect copy`, `collect diff` and named connections with Azure and SFTP."""
+"""`collect copy` and named connections with Azure and SFTP."""
 
 import os
 import subprocess
