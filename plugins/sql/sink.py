@@ -126,7 +126,7 @@ class SqlSinkOptions(SqlOptions):
 
 
 class SqlSink(Sink[SqlSinkOptions]):
-    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
+    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = True

@@ -112,7 +112,7 @@ class SqlSourceOptions(SqlOptions):
 
 
 class SqlSource(Source[SqlSourceOptions]):
-    """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
+    """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS | {"snapshot"}
