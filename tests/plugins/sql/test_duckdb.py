@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from collect_node.plugin import Columns, Field, Permanent, Retryable, Schema, build_schema
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
 from node.spec import addresses
-from plugins.sql import duckdb_session
+from plugins.sql import duckdb_session, duckdb_types
 from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
 from tests.plugins.databases import query_file
@@ -85,6 +85,8 @@ def test_generated_values_arrive_exactly(tmp_path_factory: pytest.TempPathFactor
     assert asyncio.run(db.load(columns if columnar else rows, schema, "upsert")) == []
     with duckdb.connect(folder / "a.db") as oracle:
         for field in fields:
+            if str(duckdb_types.choose_column(field).type).count("struct<") != str(field.type).count("struct<"):
+                continue  # DuckDB cannot have such members, so the struct is JSON
             if "duration" not in str(field.type) and "decimal256" not in str(columns.table[field.name].type):
                 oracle.register("given", columns.table.select(["id", field.name]))
                 same = f"t.{field.name} IS NOT DISTINCT FROM given.{field.name}"
