@@ -60,6 +60,7 @@ nav:
           - Files to database: guides/files-to-database.md
           - Many hosts: guides/many-hosts.md
           - Airflow and dbt: guides/airflow-and-dbt.md
+          - Query from a warehouse: guides/warehouses.md
       - Topics:
           - Connections: connections.md
           - Azure, GCS and SFTP: places.md
@@ -96,6 +97,7 @@ nav:
           - Excel: plugins/excel.md
           - XML: plugins/xml.md
           - Avro: plugins/avro.md
+          - Apache Iceberg: plugins/iceberg.md
           - Lines of text: plugins/lines.md
           - ClickHouse: plugins/clickhouse.md
           - MongoDB: plugins/mongodb.md

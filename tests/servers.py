@@ -461,13 +461,13 @@ def open_bucket(url: str) -> "S3Store":
 def run_s3(folder: Path) -> Iterator[str]:
     """SeaweedFS with one bucket, `files`, which anyone may read. Yields its URL.
 
-    The access key me has the secret key secret, and may write too.
+    The access key me has the secret key secret, and may write too. Its Iceberg REST catalog is four ports higher.
     """
-    port, grpc = reserve_ports(4), reserve_ports(4)
+    port, grpc = reserve_ports(5), reserve_ports(4)
     (folder / "s3.json").write_text(json.dumps({"identities": S3_USERS}))
     command = [
         *(find_program("weed"), "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
-        *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-master.telemetry=false"),
+        *("-s3", "-s3.config=s3.json", f"-s3.port.iceberg={port + 4}", "-master.telemetry=false"),
         *("-master.raftHashicorp", "-master.electionTimeout=500ms", "-master.volumeSizeLimitMB=64"),
         *("-volume.preStopSeconds=0", "-volume.minFreeSpace=0"),
         *("-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"),

@@ -66,10 +66,11 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
 
 def encode_keys(table: pa.Table, key: Sequence[str]) -> pa.ChunkedArray:
     """Return one value for each row. Two are equal if the rows agree in all columns of the key."""
-    if len(key) == 1 and not pa.types.is_nested(table[key[0]].type):
-        return table[key[0]]
+    columns = [at.cast(pa.binary(16)).cast(pa.binary()) if at.type == pa.uuid() else at for at in table.select(key)]
+    if len(key) == 1 and not pa.types.is_nested(columns[0].type):
+        return columns[0]
     parts = []
-    for column in table.select(key).columns:
+    for column in columns:
         if pa.types.is_nested(column.type):
             values = pa.chunked_array([map(to_json, arrow.list_json_values(column))], pa.large_binary())
         else:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
-from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, report_ignored
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
@@ -244,15 +243,11 @@ def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = No
     """Yield the rows of a file, with those of the columns that it has."""
     import pyarrow as pa
 
-    from plugins.files.formats.parquet_tables import open_part
+    from plugins.files.formats.parquet_tables import open_part, read_batches
 
     try:
         with store.open_file(name) as stream, open_part(stream) as file:
             present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
-            for number in range(file.num_row_groups):
-                group = file.metadata.row_group(number)
-                rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-                for batch in file.iter_batches(rows, [number], present, use_threads=False):
-                    yield pa.Table.from_batches([batch])
+            yield from map(pa.table, read_batches(file, present))
     except pa.ArrowException as error:
         raise Permanent(f"the data file {name} is damaged ({error}); restore it", code="damaged") from None

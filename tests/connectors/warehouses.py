@@ -14,9 +14,10 @@ import psutil
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from pyiceberg.catalog.sql import SqlCatalog
 
 from tests.plugins.databases import query_file
-from tests.plugins.lakes.formats import read_delta
+from tests.plugins.lakes.formats import read_delta, read_iceberg
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
     Mesh,
@@ -49,6 +50,11 @@ def read_duckdb(root: Path) -> pa.Table:
     return pq.read_table(root / "read.parquet")
 
 
+def read_iceberg_catalog(root: Path) -> pa.Table:
+    with SqlCatalog("default", uri=f"sqlite:///{root}/catalog.db") as catalog:
+        return catalog.load_table("default.out").scan().to_arrow()
+
+
 DESTINATIONS = {
     "delta": Destination(
         {"plugin": "delta", "path": "out", "partition": ["origin"]}, lambda root: read_delta(root, "out")
@@ -57,6 +63,13 @@ DESTINATIONS = {
         {"plugin": "delta", "path": "out", "mode": "upsert", "key": KEY}, lambda root: read_delta(root, "out")
     ),
     "duckdb": Destination({"plugin": "sql", "path": "out.duckdb", "table": "t"}, read_duckdb, freezes=False),
+    "iceberg": Destination(
+        {"plugin": "iceberg", "path": "out", "partition": ["origin"]}, lambda root: read_iceberg(root, "out")
+    ),
+    "iceberg-catalog": Destination(
+        {"plugin": "iceberg", "path": "out", "mode": "upsert", "key": KEY, "catalog": {"url": "sqlite:catalog.db"}},
+        read_iceberg_catalog,
+    ),
 }
 
 

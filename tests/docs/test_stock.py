@@ -28,6 +28,7 @@ BLOCKS = {
     ("programs.md", "python"): 1,  # test_tasks.py
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
+    ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("writing-plugins.md", "python"): 12,  # test_pages.py
 }
 FILES = (

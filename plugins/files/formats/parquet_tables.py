@@ -206,6 +206,14 @@ def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Itera
     return (file.read_row_group(number, columns, use_threads=False) for number in range(file.num_row_groups))
 
 
+def read_batches(file: pq.ParquetFile, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of a file in batches of a limited size."""
+    for number in range(file.num_row_groups):
+        group = file.metadata.row_group(number)
+        rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+        yield from file.iter_batches(rows, [number], columns, use_threads=False)
+
+
 def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) -> Iterator[pa.Table]:
     """Yield the rows of the row groups that may have selected ones. `key`: the first field of the key."""
     fields = file.schema_arrow

@@ -21,6 +21,8 @@ import deltalake
 import duckdb
 import msgspec
 import pyarrow as pa
+from pyiceberg.catalog.sql import SqlCatalog
+from pyiceberg.table import StaticTable
 
 from collect_node.plugin import Batch, Checkpoint, Columns, RunSummary, Sink, SinkContext
 from collect_node.plugin.arrow import from_arrow_schema
@@ -82,6 +84,16 @@ def insert_into_clickhouse(folder: Path, table: pa.Table) -> None:
         client.insert_arrow("t", table)
 
 
+def _load_iceberg(folder: Path, table: pa.Table) -> None:
+    with SqlCatalog("bench", uri=f"sqlite:///{folder}/catalog.db", warehouse=str(folder)) as catalog:
+        catalog.create_namespace("bench")
+        catalog.create_table("bench.t", table.schema).append(table)
+
+
+def _count_iceberg_rows(folder: Path) -> int:
+    return StaticTable.from_metadata(str(folder / "t")).scan().count()
+
+
 LOADS: dict[str, Load] = {
     "delta": Load(
         "delta",
@@ -96,6 +108,7 @@ LOADS: dict[str, Load] = {
         lambda folder: int(create_clickhouse_database(folder).execute("SELECT count() FROM t")),
     ),
     "duckdb": Load("sql", lambda _: {"path": "t.duckdb", "table": "t"}, _load_duckdb, _count_duckdb_rows),
+    "iceberg": Load("iceberg", lambda _: {"path": "t"}, _load_iceberg, _count_iceberg_rows),
 }
 
 

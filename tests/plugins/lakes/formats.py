@@ -1,16 +1,20 @@
 """The table formats that the tests of lakes run on, each with a reader that is not our code."""
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
 import pyarrow as pa
+import pyarrow.parquet as pq
 from deltalake import DeltaTable
+from pyiceberg.table import StaticTable
 
 from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, Schema, SinkContext
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from plugins.delta.plugin import DeltaSink, DeltaSource
+from plugins.iceberg.plugin import IcebergSink, IcebergSource
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
 
@@ -30,8 +34,20 @@ def read_delta(root: Path, name: str) -> pa.Table:
     return pa.table(DeltaTable(root / name).scan().read_all())
 
 
+def read_iceberg(root: Path, name: str) -> pa.Table:
+    if not (root / name / "metadata/version-hint.text").exists():
+        return pa.table({})
+    scan = StaticTable.from_metadata(str(root / name)).scan()
+    if not re.search("list<.*struct<", str(scan.projection())):
+        return scan.to_arrow()
+    # pyiceberg turns a null list of structs into an empty list
+    files = [task.file.file_path.removeprefix("file://") for task in scan.plan_files()]
+    return pa.concat_tables(pq.ParquetFile(file).read() for file in files)
+
+
 FORMATS = {
     "delta": LakeFormat(DeltaSink, DeltaSource, lambda name: {"path": name}, read_delta),
+    "iceberg": LakeFormat(IcebergSink, IcebergSource, lambda name: {"path": name}, read_iceberg),
 }
 
 

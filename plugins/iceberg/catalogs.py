@@ -1,0 +1,314 @@
+"""The catalogs. Each knows the current metadata of one table, and replaces it by a compare-and-set.
+
+A commit is tried once. If its outcome is unknown it raises, and the caller must not delete the files that it names.
+"""
+
+import asyncio
+import contextlib
+import re
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, NamedTuple
+from urllib.parse import quote, unquote
+
+from msgspec.structs import replace
+from pyiceberg.serializers import FromInputFile
+from pyiceberg.table import update
+from pyiceberg.table.metadata import TableMetadata, TableMetadataUtil
+from yarl import URL
+
+from collect_node.plugin import Permanent, PluginContext, Retryable
+from plugins.http.answer import classify_response
+from plugins.http.client import HttpClient
+from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.sign_in import Credentials
+from plugins.iceberg.files import TableFiles, normalize_location
+from plugins.iceberg.options import IcebergCatalog
+from plugins.sql.connection import connect_database
+from plugins.sql.database import PLACEHOLDER, Database
+
+CATALOG_PROPERTY = "collect.catalog"
+"""A table has this property if we have created it in a catalog. Its folder alone then does not tell its version."""
+KEPT_METADATA_FILES = 100
+"""The default of `write.metadata.previous-versions-max`."""
+REQUEST_SECONDS, MAX_METADATA_BYTES = 60, 256 << 20
+_HINT = "metadata/version-hint.text"
+_VERSIONED = re.compile(r"v(\d+)(\.gz)?\.metadata\.json")
+_SQL_TABLES = {
+    "iceberg_namespace_properties": "catalog_name VARCHAR(255) NOT NULL, namespace VARCHAR(255) NOT NULL, "
+    "property_key VARCHAR(255) NOT NULL, property_value VARCHAR(1000), "
+    "PRIMARY KEY (catalog_name, namespace, property_key)",
+    "iceberg_tables": "catalog_name VARCHAR(255) NOT NULL, table_namespace VARCHAR(255) NOT NULL, "
+    "table_name VARCHAR(255) NOT NULL, metadata_location VARCHAR(1000), previous_metadata_location VARCHAR(1000), "
+    "iceberg_type VARCHAR(5), PRIMARY KEY (catalog_name, table_namespace, table_name)",
+}
+"""As the JDBC catalog of Iceberg and the SQL catalog of pyiceberg define them."""
+
+
+class Version(NamedTuple):
+    """The metadata of a table, and the URL of its file."""
+
+    location: str
+    metadata: TableMetadata
+
+
+class Catalog(ABC):
+    """Methods run in threads. `label` names the catalog in messages."""
+
+    label: str
+
+    def __init__(self, files: TableFiles) -> None:
+        self.files = files
+
+    @abstractmethod
+    def load(self) -> Version | None:
+        """Return the current version; None if the catalog has no such table."""
+
+    @abstractmethod
+    def create(self, metadata: TableMetadata) -> Version | None:
+        """Create an empty table. Returns None if it exists."""
+
+    @abstractmethod
+    def commit(self, base: Version, updates: Sequence[Any]) -> bool:
+        """Apply the updates, unless the table has changed since `base`."""
+
+    def _read_version(self, location: str) -> Version:
+        return Version(location, FromInputFile.table_metadata(self.files.new_input(location)))
+
+
+def _apply_updates(base: Version, updates: Sequence[Any]) -> TableMetadata:
+    return update.update_table_metadata(base.metadata, tuple(updates), metadata_location=base.location)
+
+
+class FolderCatalog(Catalog):
+    """The layout of Iceberg's Hadoop tables: a commit creates `metadata/vN.metadata.json`, unless that exists."""
+
+    def __init__(self, files: TableFiles, *, writes: bool) -> None:
+        super().__init__(files)
+        self.label, self._writes = files.location, writes
+
+    def load(self) -> Version | None:
+        names = self.files.store.list_files("metadata")
+        if not (versions := _index_versions(names)):
+            if any(name.endswith(".metadata.json") for name in names):
+                raise self._build_catalog_error()
+            return None
+        name = f"metadata/{versions[max(versions)]}"
+        metadata = self._read_version(f"{self.files.location}/{name}").metadata
+        if CATALOG_PROPERTY in metadata.properties:
+            raise self._build_catalog_error()
+        self.files.location = normalize_location(metadata.location)  # the folder may have been moved
+        if self._writes and self.files.store.read_file(_HINT) != (hint := b"%d" % max(versions)):
+            self.files.store.replace_file(_HINT, hint)  # the last writer has died, or was late
+        return Version(f"{self.files.location}/{name}", metadata)
+
+    def create(self, metadata: TableMetadata) -> Version | None:
+        self.files.store.make_folder("metadata")
+        is_created = self._create_version(1, metadata)
+        return Version(f"{self.files.location}/metadata/v1.metadata.json", metadata) if is_created else None
+
+    def commit(self, base: Version, updates: Sequence[Any]) -> bool:
+        [number] = _index_versions([base.location.rpartition("/")[2]])
+        return self._create_version(number + 1, _apply_updates(base, updates))
+
+    def _create_version(self, number: int, metadata: TableMetadata) -> bool:
+        store = self.files.store
+        if not store.create_exclusive(f"metadata/v{number}.metadata.json", metadata.model_dump_json().encode()):
+            return False
+        versions = _index_versions(store.list_files("metadata"))
+        if max(versions) - number > KEPT_METADATA_FILES:  # the name may have been free because it was deleted
+            raise Retryable(f"{self.label}: the table has changed many times during a commit", code="conflict")
+        store.replace_file(_HINT, b"%d" % max(versions))
+        store.remove_files(f"metadata/{name}" for at, name in versions.items() if at < number - KEPT_METADATA_FILES)
+        return True
+
+    def _build_catalog_error(self) -> Permanent:
+        problem = f"{self.label}: the table is registered in a catalog, which alone knows its current version"
+        return Permanent(f"{problem}; name the catalog in the option `catalog`", code="catalog")
+
+
+def _index_versions(names: Sequence[str]) -> dict[int, str]:
+    return {int(match[1]): name for name in names if (match := _VERSIONED.fullmatch(name))}
+
+
+class SqlCatalog(Catalog):
+    """A row in the table `iceberg_tables` holds the URL of the current metadata file.
+
+    Each call has its own connection and event loop, so the thread does not wait for other threads of the worker.
+    """
+
+    _ROW = f"catalog_name = {PLACEHOLDER} AND table_namespace = {PLACEHOLDER} AND table_name = {PLACEHOLDER}"
+
+    def __init__(self, files: TableFiles, context: PluginContext, options: IcebergCatalog, table: str) -> None:
+        super().__init__(files)
+        self._context = replace(context, options=options.build_sql_options())
+        self._key = (options.name, *table.rsplit(".", 1))
+        self.label = f"the catalog {options.name!r} in {options.url}"
+
+    def load(self) -> Version | None:
+        location = asyncio.run(self._read_location())
+        return self._read_version(location) if location else None
+
+    def create(self, metadata: TableMetadata) -> Version | None:
+        asyncio.run(self._create_tables())
+        location = self._replace_metadata("", metadata)
+        return Version(location, metadata) if location else None
+
+    def commit(self, base: Version, updates: Sequence[Any]) -> bool:
+        metadata = _apply_updates(base, updates)
+        if not self._replace_metadata(base.location, metadata):
+            return False
+        forgotten = {at.metadata_file for at in base.metadata.metadata_log}
+        forgotten -= {at.metadata_file for at in metadata.metadata_log}
+        self.files.store.remove_files(map(self.files.to_name, forgotten))
+        return True
+
+    def _replace_metadata(self, expected: str, metadata: TableMetadata) -> str:
+        """Return the URL of the new metadata file, or "" if the catalog does not have the expected one."""
+        number = re.match(r"v?(\d+)", expected.rpartition("/")[2])
+        name = f"{int(number[1]) + 1 if number else 0:05}-{uuid.uuid4()}.metadata.json"
+        location = f"{self.files.location}/metadata/{name}"
+        self.files.new_output(location).write(metadata.model_dump_json().encode())
+        if asyncio.run(self._swap_location(expected, location)):
+            return location
+        self.files.delete(location)
+        return ""
+
+    @contextlib.asynccontextmanager
+    async def _connect(self, target: str = "") -> AsyncIterator[Database]:
+        db = await connect_database(self._context, target=target, pooled=False)
+        try:
+            yield db
+        finally:
+            await db.close()
+
+    async def _read_location(self) -> str:
+        path = self._context.options.parsed_url.path
+        if path and not self._context.roots.resolve(path).exists():
+            return ""
+        async with self._connect() as db:
+            return await self._select_location(db) if await db.describe_table(None, "iceberg_tables") else ""
+
+    async def _select_location(self, db: Database, lock: str = "") -> str:
+        select = f"SELECT metadata_location FROM iceberg_tables WHERE {self._ROW}{lock}"  # noqa: S608 -- constants
+        rows = await db.fetch_rows(select, *self._key)
+        return str(rows[0][0]) if rows else ""
+
+    async def _create_tables(self) -> None:
+        async with self._connect("iceberg_tables") as db:
+            for name, columns in _SQL_TABLES.items():
+                try:
+                    if not await db.describe_table(None, name):
+                        await db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+                except Permanent:
+                    if not await db.describe_table(None, name):  # else another stream was faster
+                        raise
+
+    async def _swap_location(self, expected: str, location: str) -> bool:
+        async with self._connect("iceberg_tables") as db:
+            if not expected:
+                return await self._insert_location(db, location)
+            async with db.transaction():
+                if await self._select_location(db, db.for_update) != expected:
+                    return False
+                values = f"metadata_location = {PLACEHOLDER}, previous_metadata_location = {PLACEHOLDER}"
+                swap = f"UPDATE iceberg_tables SET {values} WHERE {self._ROW}"  # noqa: S608 -- constants
+                await db.execute(swap, location, expected, *self._key)
+            return True
+
+    async def _insert_location(self, db: Database, location: str) -> bool:
+        insert = f"VALUES ({', '.join([PLACEHOLDER] * 4)})"
+        with contextlib.suppress(Permanent):  # the namespace exists
+            await db.execute(f"INSERT INTO iceberg_namespace_properties {insert}", *self._key[:2], "exists", "true")
+        try:
+            columns = "catalog_name, table_namespace, table_name, metadata_location"
+            await db.execute(f"INSERT INTO iceberg_tables ({columns}) {insert}", *self._key, location)
+        except Permanent:
+            if await self._select_location(db) in ("", location):
+                raise
+            return False
+        return True
+
+
+class RestCatalog(Catalog):
+    """A server with the REST API of Iceberg. Requests go through the node's HTTP session, on its event loop."""
+
+    def __init__(self, files: TableFiles, context: PluginContext, options: IcebergCatalog, table: str) -> None:
+        super().__init__(files)
+        self._client, self._loop = HttpClient(context, options.auth), asyncio.get_running_loop()
+        self._url, self._warehouse = f"{str(URL(options.url)).rstrip('/')}/v1", options.warehouse
+        *self._namespace, self._name = table.split(".")
+        self._namespaces = self._tables = self._table = ""
+        self.label = f"the catalog {options.url}" + (f", warehouse {self._warehouse!r}," if self._warehouse else "")
+
+    def load(self) -> Version | None:
+        self._fetch_config()
+        response = self._send("GET", self._table, accepted=404)
+        return None if response.status == 404 else self._parse_version(response)
+
+    def create(self, metadata: TableMetadata) -> Version | None:
+        self._fetch_config()
+        body = {
+            "name": self._name,
+            "location": metadata.location,
+            "schema": metadata.schema().model_dump(mode="json"),
+            "partition-spec": metadata.spec().model_dump(mode="json"),
+            "properties": metadata.properties,
+        }
+        if self._send("GET", self._tables.removesuffix("/tables"), accepted=404).status == 404:
+            self._send("POST", self._namespaces, {"namespace": self._namespace, "properties": {}}, accepted=409)
+        response = self._send("POST", self._tables, body, accepted=409)
+        return None if response.status == 409 else self._parse_version(response)
+
+    def commit(self, base: Version, updates: Sequence[Any]) -> bool:
+        old = base.metadata
+        requirements = [
+            {"type": "assert-table-uuid", "uuid": str(old.table_uuid)},
+            {"type": "assert-ref-snapshot-id", "ref": "main", "snapshot-id": old.current_snapshot_id},
+            {"type": "assert-current-schema-id", "current-schema-id": old.current_schema_id},
+            {"type": "assert-last-assigned-field-id", "last-assigned-field-id": old.last_column_id},
+            {"type": "assert-default-spec-id", "default-spec-id": old.default_spec_id},
+        ]
+        body = {
+            "identifier": {"namespace": self._namespace, "name": self._name},
+            "requirements": requirements,
+            "updates": [at.model_dump(mode="json") for at in updates],
+        }
+        return self._send("POST", self._table, body, accepted=409).status != 409
+
+    def _fetch_config(self) -> None:
+        """Ask the server for the prefix of the warehouse. It may not send the client to another server."""
+        if self._table:
+            return
+        query = f"?warehouse={quote(self._warehouse, safe='')}" if self._warehouse else ""
+        response = self._send("GET", f"{self._url}/config{query}")
+        if not isinstance(config := response.document, dict) or "defaults" not in config:
+            raise Permanent(f"{self.label} is not an Iceberg REST catalog; check catalog.url", code="catalog")
+        config = (config["defaults"] or {}) | (config.get("overrides") or {})
+        prefix = quote(config.get("prefix", ""), safe="/%")
+        namespace = unquote(config.get("namespace-separator", "%1F")).join(self._namespace)
+        self._namespaces = "/".join(filter(None, [self._url, prefix, "namespaces"]))
+        self._tables = f"{self._namespaces}/{quote(namespace, safe='')}/tables"
+        self._table = f"{self._tables}/{quote(self._name, safe='')}"
+
+    def _send(self, method: str, url: str, body: Any = None, *, accepted: int = 0) -> HttpResponse:
+        def build_request(credentials: Credentials | None) -> HttpRequest:
+            headers = credentials.headers if credentials else {}
+            limits: dict[str, Any] = {"timeout": REQUEST_SECONDS, "max_bytes": MAX_METADATA_BYTES}
+            return HttpRequest(method=method, url=URL(url, encoded=True), headers=headers, body=body, **limits)
+
+        sending = asyncio.run_coroutine_threadsafe(self._client.send_request(build_request), self._loop)
+        try:
+            response = sending.result(5 * REQUEST_SECONDS)  # the loop may have ended
+            if response.status != accepted:
+                classify_response(response, (), self._client.context.clock())
+        except (Permanent, Retryable) as error:
+            error.args = (f"{self.label} has failed: {error}",)
+            raise
+        return response
+
+    @staticmethod
+    def _parse_version(response: HttpResponse) -> Version:
+        document = response.document
+        return Version(document.get("metadata-location", ""), TableMetadataUtil.parse_obj(document["metadata"]))

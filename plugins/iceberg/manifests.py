@@ -1,0 +1,204 @@
+"""The manifests of a table: lists the data files of a snapshot, and writes the next snapshot.
+
+Rows are changed by replacing files, so we write no delete files and every engine can read the result.
+"""
+
+# The models of pyiceberg take the names of their fields, but mypy knows only the aliases.
+# mypy: disable-error-code="call-arg"
+
+import uuid
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from pyiceberg import manifest as iceberg
+from pyiceberg.conversions import to_bytes
+from pyiceberg.manifest import ManifestEntry, ManifestEntryStatus, ManifestFile
+from pyiceberg.table import DataScan, FileScanTask, snapshots
+from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.typedef import Record
+
+from collect_node.plugin import Permanent
+from plugins.iceberg import schemas
+from plugins.iceberg.files import TableFiles
+from plugins.lakes.table import DataFile, TableCommit
+
+MAX_SMALL_MANIFESTS, SMALL_MANIFEST_BYTES = 20, 1 << 20
+"""A commit merges the small manifests once there are more, because each costs every reader a request."""
+_INTEGER_TYPES = ("int", "long", "date", "timestamp", "timestamptz")
+"""The types whose bounds are little-endian integers."""
+
+
+class Manifest(NamedTuple):
+    """A manifest, and its entries for the files that the table has."""
+
+    file: ManifestFile
+    entries: list[ManifestEntry]
+
+
+class Manifests:
+    """Reads and writes the manifests of one table. It keeps those of the last snapshot, because they never change."""
+
+    def __init__(self, files: TableFiles) -> None:
+        self._files = files
+        self._cache: dict[str, Manifest] = {}
+
+    def list_manifests(self, snapshot: snapshots.Snapshot) -> list[ManifestFile]:
+        return list(iceberg.read_manifest_list(self._files.new_input(snapshot.manifest_list)))
+
+    def read_manifests(self, snapshot: snapshots.Snapshot | None) -> list[Manifest]:
+        cache = {
+            at.manifest_path: self._cache.get(at.manifest_path) or Manifest(at, at.fetch_manifest_entry(self._files))
+            for at in (self.list_manifests(snapshot) if snapshot else ())
+        }
+        self._cache = cache
+        return list(cache.values())
+
+    def plan_files(self, metadata: TableMetadata, snapshot: snapshots.Snapshot | None) -> dict[str, FileScanTask]:
+        """Return the data files by name, from old to new, each with the delete files that apply to it."""
+        entries = [entry for manifest in self.read_manifests(snapshot) for entry in manifest.entries]
+        entries.sort(key=lambda entry: entry.sequence_number or 0)
+        contents = {entry.data_file.content for entry in entries}
+        if iceberg.DataFileContent.EQUALITY_DELETES in contents:
+            problem = f"{self._files.location}: the table has equality deletes, which pyiceberg cannot read"
+            raise Permanent(f"{problem}; compact it with the engine that has written them", code="table")
+        tasks: Iterable[FileScanTask] = (FileScanTask(entry.data_file) for entry in entries)
+        if snapshot and iceberg.DataFileContent.POSITION_DELETES in contents:
+            tasks = DataScan(metadata, self._files, snapshot_id=snapshot.snapshot_id).plan_files()
+        return {self._files.to_name(task.file.file_path): task for task in tasks}
+
+    def write_snapshot(self, old: TableMetadata, new: TableMetadata, change: TableCommit) -> snapshots.Snapshot:
+        """Write the manifests of a change. `new`: the metadata with its schema and its partitioning."""
+        parent, snapshot_id, sequence = old.current_snapshot(), new.new_snapshot_id(), new.next_sequence_number()
+        added = [self._build_entry(new, file, snapshot_id) for file in change.added]
+        kept, moved = self._remove_entries(parent, {file.name for file in change.removed}, snapshot_id)
+        summary = _summarize_change(new, parent, [*added, *moved], is_compaction=change.is_compaction)
+        if old.spec() != new.spec() or old.schema().fields != new.schema().fields[: len(old.schema().fields)]:
+            # As in REPLACE TABLE: the old partitions may not fit the new columns.
+            moved = [entry for entry in moved if entry.status != ManifestEntryStatus.DELETED]
+        by_spec = defaultdict[int, list[ManifestEntry]](list)
+        for entry in (*moved, *added):
+            by_spec[entry.data_file.spec_id].append(entry)
+        written = [self._write_manifest(new, spec_id, entries, snapshot_id) for spec_id, entries in by_spec.items()]
+        output = self._files.new_output(f"{self._files.location}/metadata/snap-{snapshot_id}-0-{uuid.uuid4()}.avro")
+        parent_id = parent.snapshot_id if parent else None
+        with iceberg.write_manifest_list(2, output, snapshot_id, parent_id, sequence, "deflate") as writer:
+            writer.add_manifests(written + kept)
+        return snapshots.Snapshot(
+            snapshot_id=snapshot_id,
+            parent_snapshot_id=parent_id,
+            sequence_number=sequence,
+            manifest_list=output.location,
+            summary=summary,
+            schema_id=new.current_schema_id,
+        )
+
+    def _remove_entries(
+        self, parent: snapshots.Snapshot | None, removed: set[str], snapshot_id: int
+    ) -> tuple[list[ManifestFile], list[ManifestEntry]]:
+        """Return the manifests that stay, and the entries of those that must be written again."""
+        manifests, kept, moved = self.read_manifests(parent), [], []
+        merges = sum(at.file.manifest_length < SMALL_MANIFEST_BYTES for at in manifests) > MAX_SMALL_MANIFESTS
+        data = [at for at in manifests if at.file.content == iceberg.ManifestContent.DATA]
+        for file, entries in data:
+            gone = [self._files.to_name(entry.data_file.file_path) in removed for entry in entries]
+            if entries and not any(gone) and not (merges and file.manifest_length < SMALL_MANIFEST_BYTES):
+                kept.append(file)
+                continue
+            moved += [
+                ManifestEntry.from_args(
+                    status=ManifestEntryStatus.DELETED if is_gone else ManifestEntryStatus.EXISTING,
+                    snapshot_id=snapshot_id if is_gone else entry.snapshot_id,
+                    sequence_number=entry.sequence_number,
+                    file_sequence_number=entry.file_sequence_number,
+                    data_file=entry.data_file,
+                )
+                for entry, is_gone in zip(entries, gone, strict=True)
+            ]
+        if len(removed) < sum(len(at.entries) for at in data):  # the deletes of another engine may still apply
+            kept += [at.file for at in manifests if at.file.content != iceberg.ManifestContent.DATA]
+        return kept, moved
+
+    def _build_entry(self, metadata: TableMetadata, file: DataFile, snapshot_id: int) -> ManifestEntry:
+        schema, spec = metadata.schema(), metadata.spec()
+        values = zip(spec.fields, schemas.describe_spec(spec, schema), strict=True)
+        bounded: list[Any] = [(at, file.bounds[at.name]) for at in schema.fields if at.name in file.bounds]
+        bounded = [(at, bounds) for at, bounds in bounded if str(at.field_type) in _INTEGER_TYPES]
+        data_file = iceberg.DataFile.from_args(
+            content=iceberg.DataFileContent.DATA,
+            file_path=f"{self._files.location}/{file.name}",
+            file_format=iceberg.FileFormat.PARQUET,
+            partition=Record(
+                *(schemas.encode_partition_value(at, schema, file.partition[name]) for at, name in values)
+            ),
+            record_count=file.rows,
+            file_size_in_bytes=file.size,
+            value_counts={at.field_id: file.rows for at, _ in bounded},
+            lower_bounds={at.field_id: to_bytes(at.field_type, bounds[0]) for at, bounds in bounded},
+            upper_bounds={at.field_id: to_bytes(at.field_type, bounds[1]) for at, bounds in bounded},
+            null_value_counts={at.field_id: bounds[2] for at, bounds in bounded},
+        )
+        data_file.spec_id = spec.spec_id
+        return ManifestEntry.from_args(status=ManifestEntryStatus.ADDED, snapshot_id=snapshot_id, data_file=data_file)
+
+    def _write_manifest(
+        self, metadata: TableMetadata, spec_id: int, entries: Sequence[ManifestEntry], snapshot_id: int
+    ) -> ManifestFile:
+        output = self._files.new_output(f"{self._files.location}/metadata/{uuid.uuid4()}-m0.avro")
+        spec = metadata.specs()[spec_id]
+        with iceberg.write_manifest(2, spec, metadata.schema(), output, snapshot_id, "deflate") as writer:
+            for entry in entries:
+                writer.add_entry(entry)
+        return writer.to_manifest_file()
+
+    def list_own_files(self, owners: Sequence[snapshots.Snapshot], others: Iterable[snapshots.Snapshot]) -> list[str]:
+        """List the URLs of the data files, manifests and manifest lists that some snapshots have, and others lack."""
+        needed = {at.manifest_path: at for snapshot in others for at in self.list_manifests(snapshot)}
+        own = {at.manifest_path: at for snapshot in owners for at in self.list_manifests(snapshot)}
+        unneeded = [manifest for path, manifest in own.items() if path not in needed]
+        data = self._list_data_files(unneeded) - self._list_data_files(needed.values() if unneeded else ())
+        return [*data, *(at.manifest_path for at in unneeded), *(snapshot.manifest_list for snapshot in owners)]
+
+    def _list_data_files(self, manifests: Iterable[ManifestFile]) -> set[str]:
+        return {entry.data_file.file_path for at in manifests for entry in at.fetch_manifest_entry(self._files)}
+
+
+def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> list[DataFile]:
+    """Describe the data files for the base. A file with an earlier partitioning has no partition."""
+    schema, spec = metadata.schema(), metadata.spec()
+    fields = list(zip(schemas.describe_spec(spec, schema), spec.fields, strict=True))
+    integers = [(at.name, at.field_id) for at in schema.fields if str(at.field_type) in _INTEGER_TYPES]
+    files = []
+    for name, task in tasks.items():
+        file = task.file
+        partition = {
+            entry: schemas.decode_partition_value(field, schema, file.partition[index])
+            for index, (entry, field) in enumerate(fields if file.spec_id == spec.spec_id else ())
+        }
+        low, high, nulls = file.lower_bounds or {}, file.upper_bounds or {}, file.null_value_counts or {}
+        bounds = {
+            column: (_decode_integer(low[at]), _decode_integer(high[at]), nulls[at])
+            for column, at in integers
+            if at in low and at in high and at in nulls
+        }
+        files.append(DataFile(name, file.record_count, file.file_size_in_bytes, partition, bounds))
+    return files
+
+
+def _decode_integer(data: bytes) -> int:
+    return int.from_bytes(data, "little", signed=True)
+
+
+def _summarize_change(
+    metadata: TableMetadata, parent: snapshots.Snapshot | None, entries: Sequence[ManifestEntry], *, is_compaction: bool
+) -> snapshots.Summary:
+    collector, statuses = snapshots.SnapshotSummaryCollector(), {entry.status for entry in entries}
+    for entry in entries:
+        if entry.status == ManifestEntryStatus.ADDED:
+            collector.add_file(entry.data_file, metadata.schema())
+        elif entry.status == ManifestEntryStatus.DELETED:
+            collector.remove_file(entry.data_file, metadata.schema())
+    operation = snapshots.Operation.OVERWRITE if ManifestEntryStatus.DELETED in statuses else snapshots.Operation.APPEND
+    summary = snapshots.Summary(operation, **collector.build())
+    totals = snapshots.update_snapshot_summaries(summary, parent.summary if parent else None).additional_properties
+    return snapshots.Summary(snapshots.Operation.REPLACE if is_compaction else operation, **totals)

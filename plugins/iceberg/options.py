@@ -1,0 +1,66 @@
+"""The option `catalog`."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+import msgspec
+
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    Secret,
+    about,
+    check_url,
+    report_ignored,
+)
+from plugins.http.sign_in import Auth
+from plugins.sql.connection import SqlOptions
+
+
+class IcebergCatalog(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+    """The catalog in which the table is registered. Without one, the folder of the table records its versions."""
+
+    url: Annotated[
+        str,
+        about(
+            "A REST catalog, or the database of a SQL catalog.",
+            "https://catalog.example.org/api/catalog",
+            "postgresql://loader@db.example.org/catalog",
+            "sqlite:lake/catalog.db",
+        ),
+    ]
+    table: Annotated[
+        str,
+        about(
+            "The namespace and the name of the table. By default `default.` and the name of its folder. `{stream}` "
+            "stands for the name of the stream.",
+            "sales.orders",
+        ),
+    ] = ""
+    warehouse: Annotated[str, about("For a REST catalog: the warehouse to ask it for.", "analytics")] = ""
+    auth: Auth | None = None
+    name: Annotated[str, about("For a SQL catalog: the name that other programs give it.", "lake")] = "default"
+    password: Annotated[
+        Secret | None, about("For a SQL catalog: the password of the user in `url`.", {"secret": "CATALOG_DB"})
+    ] = None
+
+    def __post_init__(self) -> None:
+        if self.is_rest:
+            check_url("url", self.url, ("http", "https"), "https://catalog.example.org")
+        else:
+            self.build_sql_options()
+        if self.table and not ("." in self.table and all(self.table.split("."))):
+            raise InvalidOption("table", "must name a namespace and a table", remedy="write it like sales.orders")
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        for name in ("name", "password") if self.is_rest else ("warehouse", "auth"):
+            if getattr(self, name) != getattr(IcebergCatalog(url=self.url), name):
+                yield report_ignored(f"catalog/{name}", f"on a {'REST' if self.is_rest else 'SQL'} catalog")
+
+    @property
+    def is_rest(self) -> bool:
+        return self.url.lower().startswith(("http:", "https:"))
+
+    def build_sql_options(self) -> SqlOptions:
+        return SqlOptions(url=self.url, password=self.password, timeout=60)

@@ -1,0 +1,154 @@
+"""Maps schemas and partitioning to Iceberg and back.
+
+Our data files have no field ids, so the table has a name mapping. A column keeps its id for as long as it keeps its
+name, even if the table is replaced with another type for it. One mapping therefore serves all snapshots.
+"""
+
+import datetime as dt
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from pyiceberg import transforms
+from pyiceberg import types as iceberg
+from pyiceberg.partitioning import PartitionField, PartitionSpec, partition_record_value
+from pyiceberg.schema import Schema as IcebergSchema
+from pyiceberg.schema import make_compatible_name
+from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.table.name_mapping import NameMapping
+
+from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin.values import convert_value
+from plugins.files.writing.partitions import TIME_UNITS, split_time_unit
+
+_PRIMITIVES: dict[Type, iceberg.IcebergType] = {
+    Type("boolean"): iceberg.BooleanType(),
+    Type("int32"): iceberg.IntegerType(),
+    Type("int64"): iceberg.LongType(),
+    Type("float32"): iceberg.FloatType(),
+    Type("float64"): iceberg.DoubleType(),
+    Type("text"): iceberg.StringType(),
+    Type("binary"): iceberg.BinaryType(),
+    Type("uuid"): iceberg.UUIDType(),
+    Type("date"): iceberg.DateType(),
+    Type("time"): iceberg.TimeType(),
+    Type("datetime"): iceberg.TimestampType(),
+    Type("timestamp"): iceberg.TimestamptzType(),
+    Type("datetime", unit="ns"): iceberg.TimestampNanoType(),
+    Type("timestamp", unit="ns"): iceberg.TimestamptzNanoType(),
+}
+_TYPES = {str(stored): own for own, stored in _PRIMITIVES.items()}
+_EPOCH = dt.date(1970, 1, 1)
+
+
+def from_iceberg_schema(schema: IcebergSchema) -> Schema:
+    """Return the columns, with the identifier fields as key."""
+    fields = tuple(Field(at.name, _from_iceberg_type(at.field_type), not at.required) for at in schema.fields)
+    return Schema(fields, tuple(schema.find_column_name(at) or "" for at in schema.identifier_field_ids))
+
+
+def _from_iceberg_type(stored: iceberg.IcebergType) -> Type:
+    match stored:
+        case iceberg.StructType():
+            children = tuple(Field(at.name, _from_iceberg_type(at.field_type)) for at in stored.fields)
+            return Type("struct", children=children)
+        case iceberg.ListType():
+            return types.build_list_type(_from_iceberg_type(stored.element_type))
+        case iceberg.MapType():
+            return types.build_map_type(_from_iceberg_type(stored.key_type), _from_iceberg_type(stored.value_type))
+        case iceberg.DecimalType():
+            return Type("decimal", stored.precision, stored.scale)
+    return _TYPES.get(str(stored), Type("binary"))  # fixed(n), and geometries as WKB
+
+
+def to_iceberg_schema(schema: Schema, old: IcebergSchema, last_id: int) -> IcebergSchema:
+    """Build a schema that keeps the ids, comments and identifier fields of `old`. New ids follow `last_id`."""
+    counter = itertools.count(last_id + 1)
+    fields = [_build_field(field, old.as_struct(), counter.__next__) for field in schema.fields]
+    required = {field.field_id for field in fields if field.required}
+    identifiers = old.identifier_field_ids if required.issuperset(old.identifier_field_ids) else []
+    return IcebergSchema(*fields, identifier_field_ids=identifiers)
+
+
+def _build_field(field: Field, parent: object, next_id: Callable[[], int]) -> iceberg.NestedField:
+    siblings = parent.fields if isinstance(parent, iceberg.StructType) else ()
+    old = next((at for at in siblings if at.name == field.name), None)
+    field_id, stored = old.field_id if old else next_id(), _build_type(field.type, old and old.field_type, next_id)
+    return iceberg.NestedField(field_id, field.name, stored, required=not field.nullable, doc=old.doc if old else None)
+
+
+def _build_type(own: Type, old: Any, next_id: Callable[[], int]) -> iceberg.IcebergType:
+    if old is not None and _from_iceberg_type(old) == own:
+        return old  # type: ignore[no-any-return]
+    match own.kind, [child.type for child in own.children]:
+        case "struct", _:
+            return iceberg.StructType(*(_build_field(child, old, next_id) for child in own.children))
+        case "list", [item]:
+            item_id = getattr(old, "element_id", 0) or next_id()
+            stored = _build_type(item, getattr(old, "element_type", None), next_id)
+            return iceberg.ListType(item_id, stored, element_required=False)
+        case "map", [key, value]:
+            key_id, value_id = (getattr(old, name, 0) or next_id() for name in ("key_id", "value_id"))
+            keys = _build_type(key, getattr(old, "key_type", None), next_id)
+            values = _build_type(value, getattr(old, "value_type", None), next_id)
+            return iceberg.MapType(key_id, keys, value_id, values, value_required=False)
+        case "decimal", _:
+            return iceberg.DecimalType(own.precision or 0, own.scale)
+    return _PRIMITIVES[own]
+
+
+def extend_name_mapping(metadata: TableMetadata) -> str:
+    """Return the mapping for the current schema, with the earlier names of renamed and of dropped columns."""
+    fields = {field.field_id: field for field in metadata.schema().name_mapping}
+    taken = {field.name for field in metadata.schema().fields}
+    for old in metadata.name_mapping() or ():
+        if names := [name for name in old.names if name not in taken]:
+            kept = fields.get(old.field_id)
+            fields[old.field_id] = (kept or old).model_copy(update={"names": [*(kept.names if kept else ()), *names]})
+    return NameMapping(list(fields.values())).model_dump_json()
+
+
+def describe_spec(spec: PartitionSpec, schema: IcebergSchema) -> list[str]:
+    """Spell the fields of a partition spec as the option `partition` does. Another transform gives "id:bucket[4]"."""
+    entries = (f"{schema.find_column_name(at.source_id)}:{at.transform}" for at in spec.fields)
+    return [entry.removesuffix(":identity") for entry in entries]
+
+
+def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequence[PartitionSpec]) -> PartitionSpec:
+    """Build the partition spec that follows the earlier ones of a table, or return an equal one of them."""
+    known = {(at.source_id, str(at.transform)): at.field_id for spec in earlier for at in spec.fields}
+    counter, fields = itertools.count(max(known.values(), default=999) + 1), []
+    for entry in partition:
+        name, unit = split_time_unit(entry)
+        column = next((field for field in schema.fields if field.name == name), None)
+        transform = transforms.parse_transform(unit or "identity")
+        if column is None or not transform.can_transform(column.field_type):
+            reason = f"the column has the type {column.field_type}" if column else "there is no such column"
+            remedy = "change the sink's `partition`, or give the column another type in its `types`"
+            raise Permanent(f"the table cannot be partitioned by {entry!r}: {reason}; {remedy}", code="options")
+        field_id = known.get((column.field_id, str(transform))) or next(counter)
+        label = make_compatible_name(f"{name}_{unit}" if unit else name)
+        fields.append(PartitionField(column.field_id, field_id, transform, label))
+    spec = PartitionSpec(*fields, spec_id=max((spec.spec_id + 1 for spec in earlier), default=0))
+    return next((old for old in earlier if old.fields == spec.fields), spec)
+
+
+def encode_partition_value(field: PartitionField, schema: IcebergSchema, value: Any) -> Any:
+    """Turn a value of `DataFile.partition` into the one that a manifest holds."""
+    unit, own = str(field.transform), _from_iceberg_type(schema.find_type(field.source_id))
+    if value is None:
+        return None
+    if unit not in TIME_UNITS:
+        return partition_record_value(field, convert_value(value, own), schema)
+    year, month, day, hour = (*map(int, value.split("-")), 1, 1, 1)[:4]
+    days = (dt.date(year, month, day) - _EPOCH).days
+    return {"year": year - 1970, "month": (year - 1970) * 12 + month - 1, "day": days, "hour": days * 24 + hour}[unit]
+
+
+def decode_partition_value(field: PartitionField, schema: IcebergSchema, value: Any) -> Any:
+    """Turn a value of a manifest into that of `DataFile.partition`."""
+    unit, source = str(field.transform), schema.find_type(field.source_id)
+    if value is None:
+        return None
+    is_plain = unit == "identity" and str(source) in ("boolean", "int", "long", "string")
+    return value if is_plain else field.transform.to_human_string(source, value)

@@ -1,0 +1,70 @@
+"""An Iceberg table as the base sees it. Importing this module does not import pyiceberg."""
+
+import asyncio
+import contextlib
+import importlib
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Self
+
+from collect_node.plugin import CollectError, Permanent, PluginContext, Type
+from plugins.files.stores.store import FileStore
+from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+class IcebergTable(LakeTable[Any]):
+    _is_imported = False
+
+    def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
+        from plugins.iceberg.versions import TableVersions
+
+        super().__init__(context, store, writer)
+        self._versions = TableVersions(context, store, writer)
+
+    @classmethod
+    async def open(cls, context: PluginContext, writer: str = "") -> Self:
+        if not cls._is_imported:  # later calls must not need a thread: all threads may be waiting for them
+            await asyncio.to_thread(importlib.import_module, "plugins.iceberg.versions")
+            cls._is_imported = True
+        return await super().open(context, writer)
+
+    @classmethod
+    def choose_type(cls, source: Type) -> Type:
+        if source.kind in ("int8", "int16"):
+            return Type("int32")
+        return Type(source.kind) if source.kind in ("time", "uuid") else super().choose_type(source)
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        with self._translate_errors():
+            return self._versions.load_snapshot(version)
+
+    def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
+        with self._translate_errors():
+            return self._versions.commit_change(base, change)
+
+    def expire(self, seconds: float) -> None:
+        with self._translate_errors():
+            self._versions.expire_snapshots(seconds)
+
+    def read_file(
+        self, snapshot: Snapshot, file: DataFile, columns: Sequence[str] | None = None
+    ) -> Iterator["pa.Table"]:
+        with self._translate_errors():
+            yield from self._versions.read_rows(snapshot, file, columns)
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        """Explain the errors of pyiceberg, which have no common base class."""
+        try:
+            yield
+        except FileNotFoundError as error:
+            problem = f"{self.options.path}: a file of the Iceberg table is missing ({error.filename or error})"
+            raise Permanent(f"{problem}; restore it, or delete the table and copy it again", code="table") from error
+        except (CollectError, OSError):
+            raise
+        except Exception as error:
+            reason = " ".join(str(error).split())[:300] or type(error).__name__
+            problem = f"{self.options.path}: the Iceberg table is damaged, or has a feature that is not supported"
+            raise Permanent(f"{problem} ({reason}); check it with the engine that wrote it", code="table") from error
