@@ -335,8 +335,8 @@ def cursor_at_the_end_of_the_plan() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
-            if fields.get("cursor") is not None:
-                fields["cursor"] = max((shard.plan.end for shard in self.shards.values()), default=fields["cursor"])
+            if self.cursor is not None:
+                self.cursor = max((shard.plan.end for shard in self.shards.values()), default=self.cursor)
             return real(self, state, **fields)
 
         return fact
@@ -349,7 +349,7 @@ def _move_cursor_in(states: tuple[str, ...]) -> Patch:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
             if state in states and self.effective.spec.incremental is not None:
                 for shard in self.shards.values():
-                    fields["cursor"] = ordering.pick_higher(fields.get("cursor"), shard.max_cursor)
+                    self.cursor = ordering.pick_higher(self.cursor, shard.max_cursor)
             return real(self, state, **fields)
 
         return fact
