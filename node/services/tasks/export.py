@@ -88,8 +88,8 @@ class Exporter:
 def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[PluginTable]:
     """Return the sinks of one stream of the task. Raises Refused if it has several, and `name` is none of them."""
     streams = {stream.name: stream for stream in task.streams if stream.name}
-    spec = msgspec.convert(task.spec, TaskSpec)
     if task.changes and not task.legacy:
+        spec = msgspec.convert(task.spec, TaskSpec)
         tables = [locate_change_sink(spec, table, registry) for table in narrow_spec(spec, None, registry).sink]
         if bool(name) != any(map(has_placeholder, tables)):
             remedy = "a single table; leave out --stream" if name else "several tables; choose one with --stream"
@@ -103,7 +103,7 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
     if task.legacy or not (name or any(map(has_placeholder, sinks))):
         return sinks
     plan = StreamPlan(name, streams[name].label or "") if name else None
-    return narrow_spec(spec, plan, registry).sink
+    return narrow_spec(msgspec.convert(task.spec, TaskSpec), plan, registry).sink
 
 
 async def stream_export(
