@@ -5,6 +5,8 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+import fastavro
+import openpyxl
 from aiohttp import web
 from pymongo import MongoClient
 from redis import Redis
@@ -24,6 +26,7 @@ FILES = {
     "orders.csv": ORDERS,
     "orders/march.csv": ORDERS,
     "orders.py": read_blocks(ROOT / "docs" / "plugins" / "programs.md", "python")[0],
+    "orders.xml": '<orders><order id="1"><region>eu</region></order></orders>',
     "sales/march.csv": SALES,
     "stations.json": '{"data": {"items": [{"name": "JFK"}]}}',
 } | dict.fromkeys(
@@ -43,6 +46,13 @@ def write_files(root: Path) -> None:
     for name, text in FILES.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
+    with (root / "orders/march.avro").open("wb") as file:
+        fastavro.writer(file, {"type": "record", "name": "order", "fields": [{"name": "id", "type": "long"}]}, [ORDER])
+    workbook: Any = openpyxl.Workbook()
+    for row in (ORDER.keys(), ORDER.values()):
+        workbook.active.append(list(row))
+    (root / "reports").mkdir()
+    workbook.save(root / "reports/march.xlsx")
 
 
 async def handle_site_request(request: web.Request) -> web.Response:

@@ -95,11 +95,13 @@ async def test_the_example_tasks_for_servers_collect_records(
     bucket.put("shop-exports/sales/march.csv", shop.SALES.encode())
     postgres.run(*(f'CREATE DATABASE "{name}"' for name in TASKS if "postgresql://" in TASKS[name]))
     shop.fill_postgresql(f"{postgres.server}/streams-1")
-    ScratchDatabase(postgresql_logical).run('CREATE DATABASE "changes-1"')
-    shop.fill_postgresql(f"{postgresql_logical}/changes-1")
+    for name in (name for name in TASKS if "postgresql://replica@" in TASKS[name]):
+        ScratchDatabase(postgresql_logical).run(f'CREATE DATABASE "{name}"')
+        shop.fill_postgresql(f"{postgresql_logical}/{name}")
     addresses = {
         r'mysql://[^"]+': mysql.url.replace("root", "reader"),
-        r'postgresql://(?!replica@)[^"]+': f"{postgres.server}/NAME",
+        r'postgresql://(?!replica@|reader@source)[^"]+': f"{postgres.server}/NAME",
+        r'postgresql://reader@source[^"]+': f"{postgres.server}/streams-1",
         r'postgresql://replica@[^"]+': f"{postgresql_logical}/NAME",
         r"mongodb://reader@db\S+\?": f"{mongodb.replace('//', '//reader@')}/docs?",
         r'mongodb://reader@db[^"]+': f"{mongodb}/docs",
