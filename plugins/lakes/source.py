@@ -40,7 +40,8 @@ class LakeSource(Source[OptionsT]):
         with self._translate_errors():
             snapshot = await asyncio.to_thread(table.load, version)
         if snapshot is None:
-            raise Permanent(f"{self.options.path}: there is no such table; check its path", code="source-missing")
+            remedy = "name the folder of one table, not a folder of several"
+            raise Permanent(f"{self.options.path}: there is no such table; {remedy}", code="source-missing")
         return table, snapshot
 
     async def check_connection(self) -> None:

@@ -429,6 +429,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
         self._store.make_folder("")
         if self._store.read_file(OWNER_FILE) is None:
+            self._refuse_lake_table()
             if self._single_file and self._parent_store.has_file(self._single_file):
                 raise Permanent(
                     f"{self._path!r} exists and was not written by this task; move it away or choose another path",
@@ -451,6 +452,18 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         if identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
 
+    def _refuse_lake_table(self) -> None:
+        """The readers of such a table would not see our files, and its maintenance would delete them."""
+        folders = [] if self._single_file else self._store.list_folders()
+        metadata = self._store.list_files("metadata") if "metadata" in folders else []
+        if "_delta_log" in folders or any(name.endswith(".metadata.json") for name in metadata):
+            plugin = "delta" if "_delta_log" in folders else "iceberg"
+            raise Permanent(
+                f"{self._path!r} is a table of the format {plugin}, whose readers would not see plain files; choose "
+                f"another path, or use the sink {plugin} (in `collect copy`, write {plugin}: before the path)",
+                code="folder-taken",
+            )
+
     def _read_history(self, task: str) -> SinkHistory:
         owner = read_folder_owner(self._store)
         if owner.task not in (task, "unknown"):
@@ -460,6 +473,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
     def _read_content(self, task: str) -> SinkContent:
+        self._refuse_lake_table()
         owner = read_folder_owner(self._store)
         runs = read_current_state(self._store, everywhere=self._keeps_layout).runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")

@@ -42,6 +42,18 @@ def test_a_file_goes_into_a_table_and_back() -> None:
     assert sorted(read_delta(Path(), "table")["name"].to_pylist()) == ["a", "b"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("lake_format", ["delta", "iceberg"])
+def test_plain_files_are_not_written_into_a_table(lake_format: str) -> None:
+    Path("a.csv").write_text("id,name\n1,a\n")
+    assert (result := run_copy("a.csv", f"{lake_format}:lake/a")).returncode == 0, result.stderr
+    before = set(Path("lake").rglob("*"))
+    result = run_copy("a.csv", "lake/", "--yes")
+    assert result.returncode != 0
+    assert f"use the sink {lake_format}" in result.stderr
+    assert set(Path("lake").rglob("*")) == before
+
+
 def test_a_database_is_copied_and_mirrored(postgresql_logical: str) -> None:
     shop = create_database(postgresql_logical, SHOP)
 
