@@ -58,7 +58,6 @@ PREREQUISITES = {
     "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
     "alert normal": ["submit unusual.toml --wait"],
     "move orders": ["submit moving.toml --wait"],
-    "diff orders": ["submit copied.toml --wait"],
     "delete old-orders": ["restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
     "run shop": ["submit shop.toml --wait"],
@@ -74,7 +73,6 @@ LOCAL_REPLACEMENTS = {
     r"(?<=connections add shop )\S+": "sqlite:shop.db",
     "edited.jsonl": "bad.jsonl",
     "move orders": "move moving",
-    "diff orders": "diff copied",
     "alert normal orders": "alert normal unusual",
     "rollback 41": "rollback 1",
     r"\bNODE\b|(?<=--name )b\b": "berlin",
@@ -108,8 +106,6 @@ FILES = {
     'source = {plugin = "crawl", urls = ["https://shop.example.org/"]}',
     "shop.toml": 'name = "shop"\nsource = {plugin = "sql", path = "shop.db", schema = "main"}\n'
     'sink = {plugin = "jsonl", path = "shop"}',
-    "copied.toml": 'name = "copied"\nsource = {plugin = "sql", path = "shop.db", table = "orders"}\n'
-    'sink = {plugin = "sql", path = "copied.db", table = "orders", key = ["id"]}',
     "token.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }
