@@ -1,0 +1,14 @@
+"""Other SQL databases as source and sink, through SQLAlchemy Core and any driver that the user has installed.
+
+    connection  the options that both plugins share; decides what a driver may open, and runs it in a thread
+    source      the source
+    sink        the sink
+    columns     maps types and values to columns and back
+    reading     describes and reads tables
+    state       stores positions and staged rows, and lets one writer work at a time
+    tables      creates and changes destination tables, and writes their rows
+    writing     converts batches, commits them, and publishes runs
+
+May import the modules directly below `plugins`. The last five modules import SQLAlchemy, so the first three import them
+only when a plugin connects.
+"""

@@ -1,0 +1,152 @@
+"""Maps types and values to columns and back. A type that a database cannot hold exactly is stored as text."""
+
+import datetime as dt
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from typing import Any
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, JsonText, Type, types
+from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin.values import build_converter, to_json_value
+
+MAX_KEY_LENGTH = 250
+"""Characters of all texts of a primary key. Firebird's smallest page allows 253."""
+_MAX_VARCHAR = 500
+"""Longer texts get a large object, because a row of Firebird has at most 64 KB."""
+_DECLARATIONS = {
+    "firebird": {
+        "varchar": "VARCHAR({}) CHARACTER SET UTF8",
+        "text": "BLOB SUB_TYPE TEXT CHARACTER SET UTF8",
+        "datetime": "TIMESTAMP",
+        "time": "TIME",
+    },
+    "mssql": {
+        "varchar": "NVARCHAR({}) COLLATE Latin1_General_100_BIN2",
+        "text": "NVARCHAR(max)",
+        "binary": "VARBINARY(max)",
+        "date": "DATE",
+        "datetime": "DATETIME2(6)",
+        "time": "TIME(6)",
+        "timestamp": "DATETIMEOFFSET(6)",
+    },
+    "oracle": {"text": "NCLOB", "varchar": "NVARCHAR2({})", "float64": "BINARY_DOUBLE", "datetime": "TIMESTAMP(6)"},
+}
+"""Where SQLAlchemy's own choice would lose characters or digits. Other databases store times as text."""
+_MAX_DIGITS = {"firebird": 18, "sqlite": 0}
+_PORTABLE_TYPES: dict[str, Any] = {
+    "boolean": sa.Boolean(), "int64": sa.BigInteger(), "float64": sa.Double(), "date": sa.Date(),
+    "binary": sa.LargeBinary(), "text": sa.UnicodeText(),
+}  # fmt: skip
+_KINDS: Sequence[tuple[Any, str]] = (
+    (sa.Boolean, "boolean"), (sa.Integer, "int64"), (sa.Float, "float64"), (sa.Date, "date"), (sa.Time, "time"),
+    (sa.Uuid, "uuid"), (sa.JSON, "json"), ((sa.LargeBinary, sa.BINARY, sa.VARBINARY), "binary"),
+)  # fmt: skip
+_JSON_KINDS = ("json", *types.NESTED_KINDS)
+
+
+def get_system(dialect: sa.Dialect) -> str:
+    return dialect.name.partition(".")[0]
+
+
+def describe_column(column: sa.Column[Any], system: str) -> Field:
+    """Return the field of a reflected column. A type that we do not know is text."""
+    native, name = column.type, type(column.type).__name__
+    own = Type(next((kind for classes, kind in _KINDS if isinstance(native, classes)), "text"))
+    if name.endswith("INT128") or (system == "oracle" and own == types.INT64):
+        own = types.DECIMAL
+    elif isinstance(native, sa.Numeric) and own != types.FLOAT64:
+        precision, scale = native.precision, native.scale
+        is_bounded = precision and scale is not None and 0 <= scale <= precision
+        if is_bounded and system == "firebird":  # it checks only that the digits fit into 16, 32 or 64 bits
+            precision = next((digits for digits in (10, 19) if (precision or 0) < digits), 39)
+        own = Type("decimal", precision, scale or 0) if is_bounded else types.DECIMAL
+    elif name.endswith("MONEY"):
+        own = Type("decimal", 19, 4)
+    elif isinstance(native, sa.DateTime):
+        own = Type("timestamp" if native.timezone or name == "DATETIMEOFFSET" else "datetime")
+    elif own == types.TEXT and (name.endswith(("RAW", "BINARY")) or (system, name) == ("mssql", "TIMESTAMP")):
+        own = Type("binary")
+    elif own == types.TEXT and isinstance(native, sa.String):
+        own = Type("text", length=native.length or None)
+    return Field(str(column.name), own, bool(column.nullable), (system, name))
+
+
+def choose_field(field: Field, system: str) -> Field:
+    """Return the column for a field. Numbers get 64 bits at once, because changing a type means copying the table."""
+    own = field.type
+    if own.kind in types.INTEGER_RANGES and own.kind != "uint64":
+        own = types.INT64
+    native = field.native if field.native and field.native[0] == system else None
+    return replace(field, type=own, nullable=True, native=native)
+
+
+def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str:
+    """Return the SQL type of a column from `choose_field`."""
+    system, own = get_system(dialect), field.type
+    known, kind = _DECLARATIONS.get(system, {}), {"float32": "float64"}.get(own.kind, own.kind)
+    is_firebirds = system == "firebird" and field.native is not None
+    digits = min(own.precision or 99, 18 if is_firebirds and own.precision == 19 else 99)
+    if kind == "decimal" and digits <= _MAX_DIGITS.get(system, 38):
+        return f"NUMERIC({digits}, {own.scale})"
+    if kind in types.TIMED_KINDS:  # Firebird counts in units of 100 microseconds
+        is_exact = own.unit in ("s", "ms") or (own.unit == "us" and (system != "firebird" or is_firebirds))
+        kind = kind if is_exact and kind in known else ""
+    if kind == "binary" and field.name.lower() in map(str.lower, key):
+        kind = ""
+    if kind != "text" and (kind in known or kind in _PORTABLE_TYPES):
+        return known.get(kind) or str(_PORTABLE_TYPES[kind].compile(dialect))
+    if length := limit_text(field, key):
+        length *= 2 if system in ("mssql", "oracle") and own.kind == "text" and field.name not in key else 1  # UTF-16
+        return known["varchar"].format(length) if known else str(sa.Unicode(length).compile(dialect))
+    return known.get("text") or str(sa.UnicodeText().compile(dialect))
+
+
+def limit_text(field: Field, key: Sequence[str]) -> int | None:
+    """Return how many characters a column holds if it stores its values as text. None: any number."""
+    own = field.type
+    if field.name.lower() in map(str.lower, key):
+        return MAX_KEY_LENGTH // len(key)
+    if own.kind in (*types.TIMED_KINDS, "uuid", "uint64"):
+        return 40
+    length = own.precision + 3 if own.precision else own.length
+    return length if length and length <= _MAX_VARCHAR else None
+
+
+def find_resolution(column: Field) -> int:
+    """Return the microseconds whose multiples a column of times holds exactly."""
+    coarse = {("mssql", "DATETIME"): 10_000, ("mssql", "SMALLDATETIME"): 60 * 10**6, ("oracle", "DATE"): 10**6}
+    return 100 if column.native and column.native[0] == "firebird" else coarse.get(column.native or ("", ""), 1)
+
+
+def is_multiple(value: dt.datetime | dt.time, microseconds: int) -> bool:
+    return (value.second * 10**6 + value.microsecond) % microseconds == 0
+
+
+def dump_value(value: Any, own: Type) -> str | None:
+    """Return the text for a value in its Python form."""
+    if value is None:
+        return None
+    if own.kind in _JSON_KINDS:
+        return to_json(value if own.kind == "json" else to_json_value(value)).decode()
+    return format(value, "f") if isinstance(value, Decimal) else str(to_json_value(value))
+
+
+def build_loader(own: Type) -> Callable[[Any], Any]:
+    """Build the reverse of `dump_value`. It also takes the value that a driver returns for a column of this type."""
+    convert = build_converter(own)
+
+    def load_value(value: Any) -> Any:
+        if value is None:
+            return None
+        if isinstance(value, str) and own.kind in _JSON_KINDS:
+            return JsonText(value) if own.kind == "json" else convert(from_json(value))
+        return float(value) if isinstance(value, str) and own.kind == "float64" else convert(value)
+
+    return load_value
+
+
+def is_text_column(column: sa.Column[Any]) -> bool:
+    return isinstance(column.type, sa.String) and "BINARY" not in type(column.type).__name__

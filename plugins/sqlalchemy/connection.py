@@ -1,0 +1,218 @@
+"""Checks the URL of a database, connects to it in a thread, and turns errors into ones that tell a user what to do.
+
+A driver opens files and sockets itself, and we do not know what it does with its URL. So isolated tenants cannot use
+these plugins at all. For other tasks, a node checks the host or the file, and allows only known parameters.
+"""
+
+import asyncio
+import contextlib
+import re
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from urllib.parse import SplitResult, unquote, urlsplit
+
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
+from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
+from plugins.net import get_route, is_command
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
+
+T = TypeVar("T")
+
+INTERNAL_PREFIX = "_collect_"
+DEFAULT_PORTS = {"firebird": 3050, "mssql": 1433, "oracle": 1521}
+_EXAMPLE_URL = "mssql+pyodbc://collect@erp.example.org/sales?driver=ODBC+Driver+18+for+SQL+Server"
+_PACKAGES = {"firebird": "sqlalchemy-firebird", "db2": "ibm-db-sa", "snowflake": "snowflake-sqlalchemy"}
+_PARAMETERS = (
+    "applicationintent", "charset", "driver", "encrypt", "multisubnetfailover", "protocol", "role", "schema",
+    "service_name", "sslmode", "trustservercertificate", "warehouse",
+)  # fmt: skip
+"""The parameters of a URL that a node allows. None of them names a file or a host, or signs in as the machine."""
+_PLAIN_VALUE = re.compile(r"[\w $.-]*")
+_TEMPORARY = re.compile(
+    r"deadlock|conflict|\block|in use|already opened|network|connection|time(d )?out|shutdown", re.IGNORECASE
+)
+_CREDENTIALS = re.compile(r"password|login failed", re.IGNORECASE)
+
+
+class SqlAlchemyOptions(PluginOptions, kw_only=True):
+    """The options of both plugins."""
+
+    url: Annotated[
+        str,
+        about(
+            "The URL of SQLAlchemy, without the password. Without a host, the database is a file below a root.",
+            "oracle+oracledb://collect@erp.example.org/?service_name=sales",
+        ),
+    ]
+    password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "REPORTS_DB"})] = None
+    schema: Annotated[str | None, about("The schema of the tables. By default that of the user.", "dbo")] = None
+    timeout: Annotated[
+        float, about("Seconds to wait for one batch, commit or publication.", 600, gt=0, le=86_400)
+    ] = 3600.0
+
+    def __post_init__(self) -> None:
+        require_package("url", "sqlalchemy", "sqlalchemy")
+        if not re.fullmatch(r"[a-z]\w*(\+\w+)?://[^\x00-\x1f#]*", self.url):
+            raise InvalidOption("url", f"must be a URL like {_EXAMPLE_URL}")
+        login = self.url.partition("://")[2].rpartition("@")[0]
+        if ":" in login or re.search(r"(password|pwd)(=|%3d)", self.url, re.IGNORECASE):
+            raise InvalidOption("url", "contains a password", remedy='remove it; set password = { secret = "NAME" }')
+        if self.parts.netloc.rpartition("@")[2] and len(check_hosts("url", self.url)) > 1:
+            raise InvalidOption("url", "must name a single host", remedy=f"write it like {_EXAMPLE_URL}")
+
+    @property
+    def parts(self) -> SplitResult:
+        return urlsplit("//" + self.url.partition("://")[2])
+
+
+def list_hosts(options: SqlAlchemyOptions) -> list[str]:
+    return [options.url if options.parts.hostname else "localhost"]
+
+
+def list_paths(options: SqlAlchemyOptions) -> list[str]:
+    """List the file of an embedded database. Only `collect copy` takes a path that leads out of the roots."""
+    path = unquote(options.parts.path[1:])
+    return [path] if path and not options.parts.hostname and not path.startswith(("/", "../")) else []
+
+
+class Connection:
+    """The connection of one plugin. It opens on first use. All calls of the driver run in one thread, in order."""
+
+    def __init__(self, context: PluginContext) -> None:
+        self._context = context
+        self._options: SqlAlchemyOptions = context.options
+        self._thread: ThreadPoolExecutor | None = None
+        self._db: sa.Connection | None = None
+        self._label = self._options.url.partition("?")[0]
+
+    async def run(self, function: "Callable[[sa.Connection], T]") -> T:
+        """Call a function with the open connection. What it has not committed is rolled back."""
+
+        def call(db: "sa.Connection") -> T:
+            try:
+                return function(db)
+            finally:
+                db.rollback()
+
+        db = await self._connect()
+        return await self._call(call, db)
+
+    async def iterate(self, function: "Callable[[sa.Connection], Generator[T, None, None]]") -> AsyncGenerator[T, None]:
+        """Yield the items of a generator, which must not be None."""
+        db = await self._connect()
+        items = function(db)
+        try:
+            while (item := await self._call(next, items, None)) is not None:
+                yield item
+        finally:
+            if self._thread is not None:
+                self._thread.submit(items.close)
+                self._thread.submit(db.rollback)
+
+    async def close(self) -> None:
+        """Close the connection. A statement that hangs is left to end by itself."""
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            closed = asyncio.wrap_future(thread.submit(self._disconnect))
+            thread.shutdown(wait=False)
+            await asyncio.wait([closed], timeout=5)
+
+    def _disconnect(self) -> None:
+        db, self._db = self._db, None
+        with contextlib.suppress(Exception):  # the server rolls back a connection that is lost
+            if db is not None:
+                db.close()
+
+    async def _call(self, function: Callable[..., T], *arguments: Any) -> T:
+        def call() -> T:
+            with self._translate_errors():
+                return function(*arguments)
+
+        self._thread = self._thread or ThreadPoolExecutor(1, "sqlalchemy")
+        try:
+            async with asyncio.timeout(self._options.timeout):
+                return await asyncio.wrap_future(self._thread.submit(call))
+        except TimeoutError:
+            remedy = "look for a session that holds a lock, or raise `timeout`"
+            raise Retryable(f"{self._label} has not answered in time; {remedy}", code="timeout") from None
+
+    async def _connect(self) -> "sa.Connection":
+        if self._db is None:
+            if self._context.isolated:
+                reason = "its drivers open files and connections that the node cannot confine"
+                raise Permanent(f"a tenant cannot use the plugin sqlalchemy, because {reason}", code="permission")
+            await self._call(self._open_database, await self._check_url())
+        assert self._db is not None
+        return self._db
+
+    async def _check_url(self) -> "sa.URL":
+        url, network = await self._call(_parse_url, self._options), self._context.network
+        if (route := get_route(network)).tunnel or route.tls:
+            remedy = "remove them from the connection, and configure the driver instead"
+            raise Permanent(f"the plugin sqlalchemy has no SSH tunnels or TLS files; {remedy}", code="options")
+        if is_command(network):
+            return url
+        for name, value in url.query.items():
+            if name.lower() not in _PARAMETERS or not (isinstance(value, str) and _PLAIN_VALUE.fullmatch(value)):
+                remedy = f"a node allows only plain words for: {', '.join(_PARAMETERS)}"
+                raise Permanent(f"the parameter {name[:64]!r} of url is not allowed; {remedy}", code="options")
+        if not url.host:
+            return url.set(database=str(self._context.roots.resolve(url.database or "")))
+        if re.search(r"[;(){}=]", f"{url.username}{url.database}"):  # it could add to the driver's connection string
+            raise Permanent("the user and the database in url must not contain any of ;(){}=", code="options")
+        if network is not None:
+            await network.check_host(url.host, url.port or DEFAULT_PORTS.get(url.get_backend_name(), 0))
+        return url
+
+    def _open_database(self, url: "sa.URL") -> None:
+        import sqlalchemy as sa
+
+        try:
+            engine = sa.create_engine(url, poolclass=sa.NullPool, hide_parameters=True)
+        except (sa.exc.NoSuchModuleError, ImportError) as error:
+            backend = url.get_backend_name()
+            module = (getattr(error, "name", None) or "").partition(".")[0]
+            package = _PACKAGES.get(backend) or module or f"sqlalchemy-{backend}"
+            remedy = f"check its spelling, or run `pip install {package}` on every host and restart the node"
+            problem = f"the dialect or driver {url.drivername} is not installed ({error})"
+            raise Permanent(f"{problem}; {remedy}", code="plugin") from None
+        if engine.dialect.is_async:
+            raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in url", code="options")
+        try:
+            self._db = engine.connect()
+        except Exception as error:  # noqa: BLE001 -- a driver may raise anything, for example if it lacks a library
+            text = f"cannot connect to {self._label}: {self._describe_error(error)}"
+            if _CREDENTIALS.search(text):
+                raise Permanent(f"{text}; check the user and the password", code="credentials") from None
+            if not url.host and not _TEMPORARY.search(self._describe_error(error)):
+                raise Permanent(f"{text}; check the path. The database must exist", code="source-missing") from None
+            raise Retryable(f"{text}; check the URL, and that the database is available", code="unreachable") from None
+
+    def _describe_error(self, error: Exception) -> str:
+        text = " ".join(str(getattr(error, "orig", None) or error).split())
+        return (text.replace(self._options.password, "***") if self._options.password else text)[:500]
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        import sqlalchemy as sa
+
+        try:
+            yield
+        except (sa.exc.SQLAlchemyError, UnicodeError) as error:
+            text = self._describe_error(error)
+            is_lost = getattr(error, "connection_invalidated", False) or isinstance(error, sa.exc.OperationalError)
+            is_temporary = is_lost or (_TEMPORARY.search(text) and not isinstance(error, sa.exc.IntegrityError))
+            kind: type[CollectError] = Retryable if is_temporary else Permanent
+            raise kind(f"{self._label}: {text}", code="database" if is_temporary else "refused") from None
+
+
+def _parse_url(options: SqlAlchemyOptions) -> "sa.URL":
+    import sqlalchemy as sa
+
+    url = sa.make_url(options.url).set(password=options.password)
+    if url.get_backend_name() == "firebird" and "charset" not in url.query:  # the default passes bytes unconverted
+        url = url.update_query_dict({"charset": "UTF8"})
+    return url

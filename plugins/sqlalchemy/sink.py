@@ -1,0 +1,159 @@
+"""Writes records into tables of any database that SQLAlchemy has a dialect for. `writing` does the work."""
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch, Checkpoint, InvalidOption, Permanent, PluginContext, Position, RunSummary, Sink, SinkContext, SinkHistory,
+    about, parse_type, types,
+)
+from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.data import SinkContent
+from collect_node.plugin.options import OptionProblem, PluginUsage, report_ignored
+from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
+from plugins.sqlalchemy.connection import INTERNAL_PREFIX, Connection, SqlAlchemyOptions, list_hosts, list_paths
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
+
+    from plugins.sqlalchemy.writing import Writer
+
+T = TypeVar("T")
+
+
+class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
+    table: Annotated[
+        str,
+        about(
+            "The table. It is created if it is missing. `{stream}` stands for the name of the stream.",
+            "orders",
+            "shop_{stream}",
+            min_length=1,
+        ),
+    ]
+    types: Annotated[
+        dict[str, str],
+        about("The [types](../types.md) of new columns. By default they follow the source.", {"name": "text(80)"}),
+    ] = {}
+    on_delete: Annotated[
+        Literal["delete"] | None,
+        about(
+            "With `upsert`: `delete` lets a full run remove the rows that the source no longer has. A mirror always "
+            "removes deleted rows.",
+            "delete",
+        ),
+    ] = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.table.startswith(INTERNAL_PREFIX) or not self.table.isprintable():
+            raise InvalidOption("table", "is not a valid name", allowed=f"a name without the prefix {INTERNAL_PREFIX}")
+        for word in self.types.values():
+            try:
+                parse_type(word)
+            except ValueError:
+                raise InvalidOption("types", f"has no type {word!r}", allowed=types.TYPE_WORDS) from None
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        if self.on_delete and usage.mode != "upsert":
+            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+
+
+class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
+    """Tables of other SQL databases, through SQLAlchemy. Tested with Firebird."""
+
+    modes = frozenset({"upsert", "append", "replace"})
+    operational_options = frozenset({"password", "timeout"})
+    typed = stages_runs = mirrors_changes = True
+    list_hosts = staticmethod(list_hosts)
+    list_paths = staticmethod(list_paths)
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._db = Connection(context)
+        self._writer: Writer | None = None
+        self._records = self._bytes = 0
+
+    def _get_writer(self, db: "sa.Connection") -> "Writer":
+        from plugins.sqlalchemy.writing import Writer
+
+        self._writer = self._writer or Writer(db, self.context)
+        return self._writer
+
+    async def _run(self, function: "Callable[[Writer], T]") -> T:
+        return await self._db.run(lambda db: function(self._get_writer(db)))
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        if context.mode == "upsert" and not (context.key or context.changes):
+            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+        self._checkpoint = await self._run(lambda writer: writer.open_shard(context))
+        return self._checkpoint
+
+    async def write(self, batch: Batch) -> None:
+        await self._run(lambda writer: writer.add_batch(batch))
+        self._records, self._bytes = self._records + len(batch.records), self._bytes + batch.bytes
+        if batch.schema.fields and not (self._records or batch.change) and batch.end == self._checkpoint.position:
+            await self.commit(batch.end, self._checkpoint)  # the node will not, because the position has not moved
+
+    async def check_batch(self, batch: Batch) -> None:
+        await self._run(lambda writer: writer.convert_batch(batch))
+
+    @property
+    def needs_commit(self) -> bool:
+        return self._records >= MAX_BUFFERED_RECORDS or self._bytes >= MAX_BUFFERED_BYTES
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        self._records = self._bytes = 0
+        await self._run(lambda writer: writer.commit_shard(expected, to))
+        self._checkpoint = to
+
+    async def publish(self, run: RunSummary) -> None:
+        await self._run(lambda writer: writer.publish_run(run))
+
+    async def read_history(self, task: str) -> SinkHistory:
+        return await self._run(lambda writer: writer.read_history(task))
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await self._run(lambda writer: writer.write_identity(task, identity))
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        return await self._run(lambda writer: writer.verify_published(task, accept=accept))
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        return await self._run(lambda writer: writer.verify_shards(context, shards, discard=discard))
+
+    async def read_content(self, task: str) -> SinkContent:
+        return await self._run(lambda writer: writer.read_content(task))
+
+    async def take_over(self, task: str) -> None:
+        await self._run(lambda writer: writer.take_over(task))
+
+    async def discard_unpublished(self, task: str) -> None:
+        await self._run(lambda writer: writer.discard_unpublished(task))
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored = await super().describe_copy(copy)
+        schema = await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).schema)
+        return replace(
+            stored,
+            schema=schema,
+            has_columns=bool(schema.fields),
+            ignores_case=True,
+            keeps_old_rows=stored.keeps_old_rows and not self.options.on_delete,
+            nulled_values=("zero date",),
+        )
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:  # noqa: ARG002
+        writer = await self._run(lambda writer: writer)
+        async with contextlib.aclosing(self._db.iterate(lambda _: writer.read_copy(copy.stream))) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def shutdown(self) -> None:
+        self._writer = None
+        await self._db.close()

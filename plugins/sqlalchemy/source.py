@@ -1,0 +1,80 @@
+"""Collects tables and views of any database that SQLAlchemy has a dialect for."""
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from typing import TYPE_CHECKING, Annotated
+
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, PluginContext, ShardPlan, Source, Stream, about
+from plugins.sqlalchemy.connection import Connection, SqlAlchemyOptions, list_hosts, list_paths
+
+if TYPE_CHECKING:
+    import sqlalchemy as sa
+
+    from plugins.sqlalchemy.reading import TableReader
+
+
+class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
+    table: Annotated[
+        str, about("The table or view. Without it, each table of the schema is collected as a stream.", "orders")
+    ] = ""
+
+
+class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
+    """Tables and views of other SQL databases, through SQLAlchemy. Tested with Firebird."""
+
+    modes = frozenset({"full", "incremental"})
+    operational_options = frozenset({"password", "timeout"})
+    stream_options = ("table",)
+    deterministic = False
+    list_hosts = staticmethod(list_hosts)
+    list_paths = staticmethod(list_paths)
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._db = Connection(context)
+
+    @staticmethod
+    def has_streams(options: SqlAlchemySourceOptions) -> bool:
+        return not options.table
+
+    async def check_connection(self) -> None:
+        await (self.describe_stream("") if self.options.table else self.list_streams())
+
+    async def list_streams(self) -> list[str]:
+        def list_names(db: "sa.Connection") -> list[str]:
+            from plugins.sqlalchemy.reading import list_tables
+
+            return list_tables(db, self.options.schema)
+
+        return await self._db.run(list_names)
+
+    async def discover(self) -> list[Stream]:
+        return [await self.describe_stream(name) for name in await self.list_streams()]
+
+    async def describe_stream(self, name: str) -> Stream:
+        schema = await self._db.run(lambda db: self._open_table(db, name).schema)
+        return Stream(name=name or self.options.table, schema=schema)
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        def plan_table(db: "sa.Connection") -> ShardPlan:
+            table = self._open_table(db, request.stream)
+            end = None if request.since is None else {"cursor": table.find_max_cursor(request.since)}
+            return ShardPlan(key="0", end=end, restarts=True)
+
+        return [await self._db.run(plan_table)]
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        table = await self._db.run(lambda db: self._open_table(db, context.request.stream))
+        async with contextlib.aclosing(self._db.iterate(lambda _: table.read_batches(context))) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def shutdown(self) -> None:
+        await self._db.close()
+
+    def _open_table(self, db: "sa.Connection", stream: str) -> "TableReader":
+        from plugins.sqlalchemy.reading import TableReader
+
+        if not (name := self.options.table or stream):
+            raise Permanent("this source cannot combine several tables into one stream; set table", code="options")
+        return TableReader(db, self.context, name)

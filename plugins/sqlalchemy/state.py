@@ -1,0 +1,200 @@
+"""Stores positions and staged rows in the destination database, and lets one writer of a table work at a time.
+
+`_collect_positions` has one row for each value of the option `table`. Each transaction of the sink first updates this
+row, which locks it, and then reads the `State` in it. So positions and records are committed together, and a writer that
+wakes up late sees that its position has moved.
+
+Rows that must stay hidden wait in `_collect_chunks`, as compressed chunks of text. They need no table of their own, so
+staging takes no DDL, which some databases commit at once and others cannot use before it is committed.
+"""
+
+import contextlib
+import hashlib
+import itertools
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any, Literal, TypeVar
+
+import msgspec
+import sqlalchemy as sa
+
+from collect_node.plugin import Field, Position
+from collect_node.plugin.exact_json import from_json, to_json
+
+T = TypeVar("T")
+_MAX_CONFLICTS = 100
+
+
+class Chunk(msgspec.Struct):
+    """Rows for a table. Values are from `dump_value`. `deleted`: the numbers of the rows whose key is to be deleted."""
+
+    fields: list[Field]
+    rows: list[tuple[str | None, ...]]
+    deleted: list[int] = []
+
+
+class Staged(msgspec.Struct):
+    """Hidden rows for a table. `chunks`: the key of a shard -> the numbers of its chunks, in order."""
+
+    columns: list[Field] = []
+    key: list[str] = []
+    chunks: dict[str, list[int]] = {}
+
+
+class Shard(msgspec.Struct):
+    """`checkpoint`: the position and the highest cursor value, as JSON."""
+
+    checkpoint: str = "[null,null]"
+    records: int = 0
+
+    @property
+    def position(self) -> Position:
+        return from_json(self.checkpoint)[0]
+
+    @property
+    def max_cursor(self) -> Any:
+        return from_json(self.checkpoint)[1]
+
+    def store_checkpoint(self, position: Position, max_cursor: Any) -> None:
+        self.checkpoint = to_json([position, max_cursor]).decode()
+
+
+class Run(msgspec.Struct):
+    """`staged`: by the name of the table. `is_staged`: its rows stay hidden until it is published."""
+
+    generation: int
+    is_staged: bool = True
+    shards: dict[str, Shard] = {}
+    staged: dict[str, Staged] = {}
+
+
+class Task(msgspec.Struct):
+    """`min_rows`: table -> the rows that the task has left in it. `loads`: table -> the id and the rows of its load."""
+
+    identity: str = ""
+    published: tuple[int, str] | None = None
+    runs: dict[str, Run] = {}
+    min_rows: dict[str, int] = {}
+    loads: dict[str, tuple[str, Staged]] = {}
+
+
+class TableState(msgspec.Struct):
+    """`columns`: those that the sink has made, with their own types. `owner`: the task that has written all rows.
+
+    `step`: what is next while the table is being created; see `tables`. `saved`: the chunks with its rows meanwhile.
+    """
+
+    columns: list[Field] = []
+    key: list[str] = []
+    is_made: bool = False
+    owner: str = ""
+    step: Literal["", "create", "restore"] = ""
+    saved: list[int] = []
+
+
+class State(msgspec.Struct):
+    tasks: dict[str, Task] = {}
+    tables: dict[str, TableState] = {}
+    last_chunk: int = 0
+
+    def get_task(self, task: str) -> Task:
+        return self.tasks.setdefault(task, Task())
+
+    def list_chunks(self) -> set[int]:
+        staged = [rows for task in self.tasks.values() for run in task.runs.values() for rows in run.staged.values()]
+        staged += [rows for task in self.tasks.values() for _, rows in task.loads.values()]
+        lists = [numbers for rows in staged for numbers in rows.chunks.values()]
+        return set(itertools.chain(*lists, *(table.saved for table in self.tables.values())))
+
+
+class CommitFirst(Exception):  # noqa: N818 -- not an error
+    """Commit what the transaction has done so far, and call its function again."""
+
+
+def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
+    metadata = sa.MetaData(schema=schema)
+    positions = sa.Table(
+        "_collect_positions",
+        metadata,
+        sa.Column("target", sa.String(32), primary_key=True),
+        sa.Column("commits", sa.BigInteger, nullable=False),
+        sa.Column("content", sa.LargeBinary, nullable=False),
+    )
+    chunks = sa.Table(
+        "_collect_chunks",
+        metadata,
+        sa.Column("target", sa.String(32), primary_key=True),
+        sa.Column("chunk", sa.BigInteger, primary_key=True, autoincrement=False),
+        sa.Column("content", sa.LargeBinary, nullable=False),
+    )
+    return positions, chunks
+
+
+class StateStore:
+    """The state and the chunks for one value of the option `table`."""
+
+    def __init__(self, db: sa.Connection, schema: str | None, table: str) -> None:
+        self.db, self.schema = db, schema
+        self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
+        self._positions, self._chunks = define_tables(schema)
+        self._is_own = self._positions.c.target == self.target
+        self._is_ready = False
+
+    def read_state(self) -> State:
+        """Read the state without creating or locking anything."""
+        if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
+            return State()
+        content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
+        return State() if content is None else msgspec.json.decode(content, type=State)
+
+    def change_state(self, change: Callable[[State], T]) -> T:
+        """Call a function in a transaction that holds the lock. Chunks that the state no longer names are deleted."""
+        while True:
+            self._lock_state()
+            state = self.read_state()
+            before, results = state.list_chunks(), []
+            with contextlib.suppress(CommitFirst):
+                results.append(change(state))
+            for number in before - state.list_chunks():
+                self.db.execute(self._chunks.delete().where(self._select_chunk(number)))
+            self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
+            self.db.commit()
+            if results:
+                return results[0]
+
+    def _lock_state(self) -> None:
+        """Try again after an error: another writer may have created the same table or row, or committed first."""
+        update = self._positions.update().where(self._is_own).values(commits=self._positions.c.commits + 1)
+        for attempt in itertools.count():
+            self.db.rollback()
+            try:
+                if not self._is_ready:
+                    self._positions.metadata.create_all(self.db)
+                    self.db.commit()
+                    self._is_ready = True
+                if not self.db.execute(update).rowcount:
+                    self.db.execute(self._positions.insert().values(target=self.target, commits=0, content=b"{}"))
+            except sa.exc.DBAPIError as error:
+                if error.connection_invalidated or attempt >= (_MAX_CONFLICTS if self._is_ready else 3):
+                    raise
+            else:
+                return
+
+    def _select_chunk(self, number: int) -> sa.ColumnElement[bool]:
+        return (self._chunks.c.target == self.target) & (self._chunks.c.chunk == number)
+
+    def add_chunk(self, state: State, chunk: Chunk) -> int:
+        state.last_chunk += 1
+        content = zlib.compress(msgspec.json.encode(chunk), 1)
+        self.db.execute(self._chunks.insert().values(target=self.target, chunk=state.last_chunk, content=content))
+        return state.last_chunk
+
+    def read_chunks(self, numbers: list[int]) -> Iterator[Chunk]:
+        for number in numbers:
+            content = self.db.execute(sa.select(self._chunks.c.content).where(self._select_chunk(number))).scalar_one()
+            yield msgspec.json.decode(zlib.decompress(content), type=Chunk)
+
+    def list_stored_chunks(self) -> set[int]:
+        if not sa.inspect(self.db).has_table(self._chunks.name, self.schema):
+            return set()
+        return set(self.db.scalars(sa.select(self._chunks.c.chunk).where(self._chunks.c.target == self.target)))

@@ -1,0 +1,239 @@
+"""Creates and changes a destination table, and writes its rows.
+
+DDL runs on a second connection, while the first one holds the lock of the state. So it does not matter whether the
+database commits DDL by itself. The state records each change before it is made, and any writer completes it.
+
+SQL has no portable way to change the type of a column. So the sink saves the rows as chunks, creates the table again
+(the step "create"), and puts the rows back (the step "restore"). It does that only to tables that it has made.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Permanent, PluginContext, Record, Retryable, Schema, types
+from collect_node.plugin.copies import BATCH_BYTES
+from collect_node.plugin.values import build_converter
+from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column
+from plugins.sqlalchemy.connection import INTERNAL_PREFIX
+from plugins.sqlalchemy.reading import describe_table, reflect_table, select_records, split_records
+from plugins.sqlalchemy.state import Chunk, CommitFirst, State, StateStore, TableState
+
+_MAX_PARAMETERS = 200
+"""Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""
+
+
+class _Declared(sa.types.UserDefinedType[Any]):
+    cache_ok = True
+
+    def __init__(self, declaration: str) -> None:
+        self.declaration = declaration
+
+    def get_col_spec(self, **_: Any) -> str:
+        return self.declaration
+
+
+def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: TableState) -> sa.Table:
+    declared = {at.name: _Declared(declare_column(at, own.key, dialect)) for at in own.columns}
+    names = {name.lower(): name for name in declared}
+    key = [sa.PrimaryKeyConstraint(*(names[name.lower()] for name in own.key))] if own.key else []
+    columns = [sa.Column(name, kind, autoincrement=False) for name, kind in declared.items()]
+    return sa.Table(name, sa.MetaData(), *columns, *key, schema=schema)
+
+
+def merge_fields(stored: Sequence[Field], new: Sequence[Field]) -> list[Field]:
+    """Return columns that hold the values of both lists. A field without a value so far gets no column."""
+    merged = {field.name.lower(): field for field in stored}
+    for field in (field for field in new if field.type != types.NULL):
+        old = merged.setdefault(field.name.lower(), field)
+        is_number = {old.type, field.type} == {types.INT64, types.FLOAT64}  # each value is checked when it is converted
+        if (wider := types.FLOAT64 if is_number else types.widen_type(old.type, field.type)) is None:
+            problem = f"the field {field.name!r} is {old.type} in one shard and {field.type} in another"
+            raise Retryable(f"{problem}; name its type in the sink's `types`", code="schema-changed")
+        merged[field.name.lower()] = replace(old, type=wider, native=old.native if old.native == field.native else None)
+    return [*merged.values()]
+
+
+def build_chunk(fields: Sequence[Field], columns: Iterable[Iterable[Any]]) -> Chunk:
+    texts = [[dump_value(value, field.type) for value in values] for field, values in zip(fields, columns, strict=True)]
+    return Chunk([*fields], [*zip(*texts, strict=True)])
+
+
+class Destination:
+    """One table, as a transaction sees it. `schema` has its columns, with the types of the values in them."""
+
+    def __init__(self, store: StateStore, context: PluginContext, state: State, name: str) -> None:
+        self._store, self._db, self._context, self._state, self.name = store, store.db, context, state, name
+        self.own = state.tables.setdefault(name.lower(), TableState())
+        self.table = reflect_table(store.db, store.schema, name)
+        self.stored = Schema() if self.table is None else describe_table(store.db, self.table)
+        made = {field.name.lower(): field for field in self.own.columns}
+        self.foreign = {field.name for field in self.stored.fields if field.name.lower() not in made}
+        fields = tuple(made.get(field.name.lower(), field) for field in self.stored.fields)
+        self.schema = Schema(tuple(self.own.columns) if self.own.saved else fields, self.stored.key)
+        self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
+
+    def count_rows(self, limit: int) -> int:
+        if self.table is None:
+            return 0
+        rows = sa.select(sa.literal_column("1").label("one")).select_from(self.table).limit(limit).subquery("counted")
+        return self._db.scalar(sa.select(sa.func.count()).select_from(rows)) or 0
+
+    def is_foreign(self, task: str) -> bool:
+        return self.own.owner != task and self.count_rows(1) > 0
+
+    # ---- the definition
+
+    def prepare_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool = False) -> None:
+        """Raise CommitFirst until the table has the columns. `starts_over`: its rows and its types need not be kept."""
+        own = self.own
+        if own.step:
+            self._continue_creation(merge_fields((), fields), key)
+        elif self.table is None:
+            if not merge_fields((), fields):
+                return
+            own.step, own.is_made, own.owner = "create", True, ""
+        else:
+            starts_over = starts_over and own.is_made and bool(fields)
+            foreign = {name.lower() for name in self.foreign if not starts_over}
+            added = [field for field in fields if field.name.lower() not in foreign]
+            wanted = replace(own, columns=merge_fields(() if starts_over else own.columns, added))
+            wanted.key = [*key] if starts_over else own.key
+            if self._needs_new_table(wanted):
+                self._save_rows(wanted, starts_over=starts_over)
+            elif wanted.columns != own.columns:
+                own.columns = wanted.columns
+            elif not self._add_columns():
+                return
+        raise CommitFirst
+
+    def _needs_new_table(self, wanted: TableState) -> bool:
+        def declare_columns(table: TableState) -> set[tuple[str, Any]]:
+            """The text of a key must be the same for equal values, so its type counts too."""
+            return {
+                (at.name.lower(), (declare_column(at, table.key, self._db.dialect), at.name in table.key and at.type.scale))
+                for at in table.columns
+                if at.name.lower() in self._columns
+            }
+
+        return wanted.key != self.own.key or not declare_columns(self.own) <= declare_columns(wanted)
+
+    def _add_columns(self) -> bool:
+        missing = [field for field in self.own.columns if field.name.lower() not in self._columns]
+        preparer = self._db.dialect.identifier_preparer
+        for field in missing:
+            column = f"{preparer.quote(field.name)} {declare_column(field, (), self._db.dialect)}"
+            with self._db.engine.begin() as other:
+                other.exec_driver_sql(f"ALTER TABLE {preparer.format_table(self._require_table())} ADD {column}")
+        return bool(missing)
+
+    def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
+        table, own = self._require_table(), self.own
+        has_more = self.foreign or len(table.constraints) > 1 or any(not at.unique for at in table.indexes)
+        if not starts_over and (has_more or not own.is_made):
+            changed = ", ".join(f"{at.name} to {at.type}" for at in wanted.columns if at not in own.columns)
+            raise Permanent(
+                f"table {self.name!r} must be created again to change {changed}, but it has columns, indexes or "
+                f"constraints that the sink has not made; remove them, or run `{self._context.refresh_command}`",
+                code="schema-changed",
+            )
+        self._create_table(f"{INTERNAL_PREFIX}{self._store.target}", wanted, is_trial=True)
+        records = iter(()) if starts_over else select_records(self._db, sa.select(table), self.schema)
+        for rows, _ in split_records(records, 10_000, BATCH_BYTES):
+            chunk = build_chunk(self.schema.fields, zip(*map(dict.values, rows), strict=True))
+            self._load_columns(chunk, wanted.columns)  # raises if a value would change
+            own.saved.append(self._store.add_chunk(self._state, chunk))
+        own.columns, own.key, own.step = wanted.columns, wanted.key, "create"
+        self._context.warn(f"table {self.name!r} was created again with new columns; restore its grants and triggers")
+
+    def _continue_creation(self, fields: list[Field], key: Sequence[str]) -> None:
+        own = self.own
+        if own.step == "restore":
+            self.write_chunks(self._store.read_chunks(own.saved), ())
+            own.step, own.saved = "", []
+            return
+        if fields and not own.saved:  # the database may have refused the columns of an earlier attempt
+            own.columns, own.key = fields, [*key]
+        self._create_table(self.name, own)
+        own.step = "restore" if own.saved else ""
+
+    def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
+        table = define_table(self._db.dialect, self._store.schema, name, own)
+        with self._db.engine.connect() as other:
+            for step in (table.drop, table.create, *[table.drop] * is_trial):
+                step(other, checkfirst=True)
+                other.commit()
+
+    def _require_table(self) -> sa.Table:
+        assert self.table is not None
+        return self.table
+
+    # ---- the rows
+
+    def delete_all(self) -> None:
+        if self.table is not None:
+            self._db.execute(self.table.delete())
+
+    def write_chunks(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
+        """Insert rows, or with a key upsert and delete them. Returns by how many rows the table has grown."""
+        grown = 0
+        for chunk in (chunk for chunk in chunks if chunk.rows):
+            columns = self._load_columns(chunk, self.schema.fields)
+            if key:  # an upsert replaces the whole row
+                columns = {at.name.lower(): [None] * len(chunk.rows) for at in self.own.columns} | columns
+            types_by_name = {field.name.lower(): field.type for field in self.schema.fields}
+            for name, values in columns.items():
+                if is_text_column(self._columns[name]) and types_by_name[name].kind != "text":
+                    columns[name] = [dump_value(value, types_by_name[name]) for value in values]
+            names = [self._columns[name].key for name in columns]
+            rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+            if key:
+                rows, deleted = self._change_rows(rows, {*chunk.deleted}, [self._columns[at.lower()] for at in key])
+                grown -= deleted
+            if rows:
+                self._db.execute(self._require_table().insert().inline(), rows)
+            grown += len(rows)
+        return grown
+
+    def _load_columns(self, chunk: Chunk, columns: Sequence[Field]) -> dict[str, list[Any]]:
+        """Return the values of a chunk in the Python form of the columns, by their names in lower case."""
+        wanted, loaded = {field.name.lower(): field.type for field in columns}, {}
+        for field, texts in zip(chunk.fields, zip(*chunk.rows, strict=True), strict=True):
+            values, own = [*map(build_loader(field.type), texts)], wanted[field.name.lower()]
+            convert: Callable[[Any], Any] | None = None if own == field.type else build_converter(own)
+            try:
+                loaded[field.name.lower()] = [at if at is None else convert(at) for at in values] if convert else values
+            except ValueError as error:
+                problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own} ({error})"
+                remedy = f"name its type in the sink's `types`, and run `{self._context.refresh_command}`"
+                raise Permanent(f"{problem}; {remedy}", code="schema-changed") from None
+        return loaded
+
+    def _change_rows(self, rows: list[Record], deleted: set[int], key: list[sa.Column[Any]]) -> tuple[list[Record], int]:
+        """Update and delete rows. Returns the rows that remain to be inserted, and how many were deleted.
+
+        Keys are compared here. If the database takes two different keys for one, it refuses the second row.
+        """
+        table = self._require_table()
+        last = {tuple(row[at.key] for at in key): None if n in deleted else row for n, row in enumerate(rows)}
+        stored, keys, step = set[tuple[Any, ...]](), [*last], _MAX_PARAMETERS // len(key)
+        for start in range(0, len(keys), step):
+            stored |= {*map(tuple, self._db.execute(sa.select(*key).where(match_keys(key, keys[start : start + step]))))}
+        names = [f"collect_key_{n}" for n in range(len(key))]
+        where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
+        found = [(dict(zip(names, at, strict=True)), row) for at, row in last.items() if at in stored]
+        if gone := [values for values, row in found if row is None]:
+            self._db.execute(table.delete().where(*where), gone)
+        others = [name for name in rows[0] if name not in {column.key for column in key}]
+        changed = [values | {name: row[name] for name in others} for values, row in found if row is not None]
+        if changed and others:
+            self._db.execute(table.update().where(*where), changed)
+        return [row for at, row in last.items() if row is not None and at not in stored], len(gone)
+
+
+def match_keys(key: Sequence[sa.Column[Any]], keys: Sequence[Sequence[Any]]) -> sa.ColumnElement[bool]:
+    if len(key) == 1:
+        return key[0].in_([values[0] for values in keys])
+    return sa.or_(*(sa.and_(*(at == value for at, value in zip(key, values, strict=True))) for values in keys))
