@@ -7,6 +7,7 @@
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
     http/        a source for REST APIs, and a sink for webhooks
     sql/         sources and a sink for MySQL, MariaDB, PostgreSQL and SQLite
+    sqlalchemy/  a source and a sink for other SQL databases
     web/         sources for web sites and feeds
     mongodb/, rabbitmq/, redis/
                  sources and sinks for these three systems

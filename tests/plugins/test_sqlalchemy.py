@@ -1,0 +1,256 @@
+"""The SQLAlchemy plugins on an embedded Firebird. Its own driver, without SQLAlchemy, is the judge."""
+
+import datetime as dt
+import random
+import uuid
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import firebird.driver as firebird
+import pytest
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch, Checkpoint, CollectRequest, JsonText, Permanent, Record, RecordsRefused, RunSummary, Schema, Since,
+    SinkContext, build_schema,
+)
+from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin.copies import ALL_ROWS, CopyContext
+from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
+from plugins.net import NetworkRules
+from plugins.sqlalchemy import tables
+from plugins.sqlalchemy.reading import select_after
+from plugins.sqlalchemy.sink import SqlAlchemySink
+from plugins.sqlalchemy.source import SqlAlchemySource
+from plugins.sqlalchemy.state import TableState, define_tables
+
+pytestmark = pytest.mark.slow
+URL = "firebird+firebird://sysdba@/shop.fdb"
+
+
+class Database:
+    def __init__(self, folder: Path) -> None:
+        self.roots, self.runs = FolderRoots(folder), 0
+        self.connection = firebird.create_database(str(folder / "shop.fdb"), user="sysdba", charset="UTF8")
+
+    def execute(self, statement: str, *values: Any) -> list[Record]:
+        with self.connection.cursor() as cursor:
+            cursor.execute(statement, values)
+            names = [column[0].lower() for column in cursor.description or ()]
+            rows = [dict(zip(names, row, strict=True)) for row in cursor] if names else []
+        self.connection.commit()
+        return rows
+
+    def read_table(self, name: str = "t") -> list[Record]:
+        exists = self.execute("SELECT 1 FROM rdb$relations WHERE rdb$relation_name = ?", name.upper())
+        return self.execute(f"SELECT * FROM {name} ORDER BY 1") if exists else []
+
+    async def create_sink(self, **options: Any) -> SqlAlchemySink:
+        given = SqlAlchemySink.Options(**{"url": URL, "table": "t"} | options)
+        await (sink := SqlAlchemySink()).initialize(make_context(given, roots=self.roots))
+        return sink
+
+    async def load(self, rows: Sequence[Record], schema: Schema = Schema(), **context: Any) -> None:
+        """Write and publish a run."""
+        self.runs += 1
+        sink = await self.create_sink(on_delete=context.pop("on_delete", None))
+        shard = SinkContext(task="a", run=f"{self.runs:04d}", shard="0", **context)
+        try:
+            await sink.open(shard)
+            await sink.write(Batch("", rows, None, 1, schema=schema))
+            await sink.commit(None, Checkpoint(1))
+            await sink.publish(
+                RunSummary(task="a", run=shard.run, generation=shard.generation, shards=["0"], replaces=shard.replaces)
+            )
+        finally:
+            await sink.shutdown()
+
+
+@pytest.fixture
+def db(tmp_path: Path) -> Iterator[Database]:
+    if not Path("/usr/sbin/firebird").exists():
+        pytest.skip("Firebird is not installed")
+    database = Database(tmp_path)
+    yield database
+    database.connection.close()
+
+
+@pytest.mark.parametrize("mode", sorted(SqlAlchemySink.modes))
+async def test_the_sink_meets_the_contract(db: Database, mode: str) -> None:
+    def create_target(name: str) -> SinkTarget:
+        table = name.replace("-", "_") + "_rows"
+        options, key = SqlAlchemySink.Options(url=URL, table=table), ("id",) * (mode == "upsert")
+        return SinkTarget(options=options, roots=db.roots, stored=lambda: db.read_table(table), mode=mode, key=key)
+
+    await check_sink(SqlAlchemySink, create_target, seeds=2)
+
+
+@pytest.mark.parametrize("key", [", PRIMARY KEY (name, price, id)", ""])
+async def test_the_source_meets_the_contract(db: Database, key: str) -> None:
+    columns = "id int NOT NULL, name varchar(9) COLLATE UNICODE_CI NOT NULL, price numeric(18,4) NOT NULL, seen timestamp"
+    db.execute(f"CREATE TABLE t ({columns}{key})")
+    chance = random.Random(1)
+    for number in range(20):
+        name, price = chance.choice(["a", "A", "ü", "b ", ""]), Decimal(10**18 - chance.randint(1, 3)).scaleb(-4)
+        seen = dt.datetime(2024, 1, 1 + number, 0, 0, 0, 100) if number % 7 else None
+        db.execute("INSERT INTO t VALUES (?, ?, ?, ?)", number, name, price, seen)
+    options = SqlAlchemySource.Options(url=URL, table="t")
+    for since, where in [
+        (None, "true"),
+        (Since("id", 11), "id > 11"),
+        (Since("seen", "2024-01-17T00:00:00.0001Z", inclusive=True, keyed=True), "id >= 16 OR seen IS NULL"),
+    ]:
+        request = CollectRequest(task="a", run="1", mode="incremental" if since else "full", since=since)
+        rows = await check_source(SqlAlchemySource, options, roots=db.roots, request=request, sizes=(6,))
+        expected = db.execute(f"SELECT id, name, price FROM t WHERE {where} ORDER BY id")
+        found = sorted((row["id"], row["name"], Decimal(row["price"])) for row in rows)
+        assert found == [tuple(row.values()) for row in expected]
+
+
+VALUES: dict[str, tuple[Any, Any]] = {
+    "boolean": (False, False),
+    "int8": (-128, -128),
+    "int64": (-(2**63), -(2**63)),
+    "uint64": (2**64 - 1, str(2**64 - 1)),
+    "float32": (0.10000000149011612, 0.10000000149011612),
+    "float64": (float("-inf"), float("-inf")),
+    "number": (1.2345678901234567e-300, 1.2345678901234567e-300),
+    "decimal(18,4)": (Decimal("-99999999999999.9999"), Decimal("-99999999999999.9999")),
+    "decimal(38,1)": (Decimal("9" * 37 + ".5"), "9" * 37 + ".5"),
+    "decimal": (Decimal("1E-30"), "0." + "0" * 29 + "1"),
+    "text(3)": ("😀ü ", "😀ü "),
+    "text": ("a\0'%s" * 9000, "a\0'%s" * 9000),
+    "binary": (b"\0\xff", b"\0\xff"),
+    "date": (dt.date(1, 1, 1), dt.date(1, 1, 1)),
+    "time(ms)": (dt.time(23, 59, 59, 999000), dt.time(23, 59, 59, 999000)),
+    "datetime(s)": (dt.datetime(9999, 12, 31, 1, 2, 3), dt.datetime(9999, 12, 31, 1, 2, 3)),
+    "datetime": (dt.datetime(2024, 1, 1, 0, 0, 0, 1), "2024-01-01T00:00:00.000001"),
+    "datetime(ns)": ("2024-01-01T00:00:00.000000001", "2024-01-01T00:00:00.000000001"),
+    "timestamp": (dt.datetime(2024, 1, 1, tzinfo=dt.UTC), "2024-01-01T00:00:00Z"),
+    "duration": (dt.timedelta(hours=838), "838:00:00"),
+    "interval": ("P1M", "P1M"),
+    "uuid": (uuid.UUID(int=1), str(uuid.UUID(int=1))),
+    "json": (JsonText('{"a":null}'), '{"a":null}'),
+    "list<date>": ([dt.date(2024, 1, 1), None], '["2024-01-01",null]'),
+    "struct<a: binary>": ({"a": b"a"}, '{"a":"YQ=="}'),
+}
+"""Type -> a value, and what Firebird must hold."""
+SCHEMA = build_schema(("id",), id="int64", **{f"c{number}": word for number, word in enumerate(VALUES)})
+
+
+async def test_every_type_is_stored_exactly(db: Database) -> None:
+    given, stored = ({f"c{n}": pair[side] for n, pair in enumerate(VALUES.values())} for side in (0, 1))
+    rows = [{"id": 1} | given, {"id": 2} | dict.fromkeys(given)]
+    for _ in range(2):
+        await db.load(rows, SCHEMA, mode="upsert", key=["id"])
+        assert db.read_table() == [{"id": 1} | stored, rows[1]]
+    sink = await db.create_sink()
+    assert [row async for batch in sink.read_copy(CopyContext(task="a"), ALL_ROWS) for row in batch.records] == rows
+    await sink.shutdown()
+    read = await check_source(SqlAlchemySource, SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots, sizes=(9,))
+    assert [read[0][name] for name in ("c4", "c6", "c11", "c12")] == [stored["c4"], stored["c6"], stored["c11"], "AP8="]
+
+
+@pytest.mark.parametrize("crash", ["", "_create_table", "write_chunks"])
+async def test_columns_are_added_and_widened(db: Database, crash: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    await db.load([{"id": 1, "Order": 1}])
+    await db.load([{"id": 2, "Order": 2, "a b%": "x"}])
+    if crash:
+        original = getattr(tables.Destination, crash)
+
+        def die_afterwards(*arguments: Any, **named: Any) -> None:
+            original(*arguments, **named)
+            if not named:
+                raise InterruptedError
+
+        with monkeypatch.context() as patch, pytest.raises(InterruptedError):  # noqa: PT012
+            patch.setattr(tables.Destination, crash, die_afterwards)
+            await db.load([{"id": 3, "Order": 0.5}])
+    await db.load([{"id": 3, "Order": 0.5}])
+    assert [tuple(row.values()) for row in db.read_table()] == [(1, 1, None), (2, 2, "x"), (3, 0.5, None)]
+    await db.load([{"id": "new"}], generation=1)
+    assert db.read_table() == [{"id": "new"}]
+    assert db.execute('SELECT * FROM "_collect_chunks"') == []
+
+
+async def test_an_upsert_deletes_and_notices_losses(db: Database) -> None:
+    upsert: dict[str, Any] = {"mode": "upsert", "key": ["a", "b"], "replaces": True}
+    rows = [{"a": number, "b": "x", "n": 1} for number in range(300)]
+    await db.load(rows, **upsert)
+    await db.load([rows[0] | {"n": 2}, rows[0] | {"n": 3}], **upsert)
+    assert db.read_table() == [rows[0] | {"n": 3}, *rows[1:]]
+    await db.load(rows[:2], on_delete="delete", **upsert)
+    assert db.read_table() == rows[:2]
+    db.execute("DELETE FROM t WHERE a = 0")
+    sink = await db.create_sink()
+    assert await sink.verify_published("a", accept=False) == "table 't' has 1 rows instead of 2"
+    await sink.shutdown()
+
+
+async def test_a_foreign_table_keeps_its_rows_and_types(db: Database) -> None:
+    db.execute("CREATE TABLE t (id int, seen timestamp)")
+    db.execute("INSERT INTO t (id) VALUES (1)")
+    with pytest.raises(Permanent, match="has not written"):
+        await db.load([{"id": 2}], mode="replace", replaces=True)
+    with pytest.raises(RecordsRefused, match="100 microseconds"):
+        await db.load([{"id": 2, "seen": "2024-01-01T00:00:00.000001"}])
+    await db.load([{"ID": 2}])
+    assert [row["id"] for row in db.read_table()] == [1, 2]
+
+
+async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:
+    sink, schema = await db.create_sink(table="{stream}"), build_schema(("id",), id="int32", n="int32", _change="text")
+    await sink.open(SinkContext(task="a", run="1", shard="0", mode="upsert", changes=True))
+    script: list[tuple[ChangeStep, list[tuple[str, int, int]], list[tuple[int, int]]]] = [
+        (ChangeStep(action="begin", load="x"), [], []),
+        (ChangeStep(load="x"), [("read", 1, 1), ("read", 2, 2)], []),
+        (ChangeStep(action="swap", load="x"), [], [(1, 1), (2, 2)]),
+        (ChangeStep(), [("delete", 1, 1), ("insert", 3, 1), ("update", 2, 5)], [(2, 5), (3, 1)]),
+        (ChangeStep(action="truncate"), [], []),
+    ]
+    for number, (step, changes, expected) in enumerate(script):
+        rows = [dict(zip(("_change", "id", "n"), change, strict=True)) for change in changes]
+        await sink.write(Batch("t", rows, number or None, number + 1, schema=schema, change=step))
+        await sink.commit(number or None, Checkpoint(number + 1))
+        assert [tuple(row.values()) for row in db.read_table()] == expected
+    await sink.shutdown()
+
+
+@pytest.mark.parametrize("system", ["mssql", "oracle"])
+def test_the_statements_compile_for_other_databases(system: str) -> None:
+    dialect = sa.make_url(f"{system}://").get_dialect()()
+    table = tables.define_table(dialect, "s", "t", TableState([*SCHEMA.fields], ["id", "c10"]))
+    for created in (table, *define_tables("s")):
+        assert "IDENTITY" not in str(sa.schema.CreateTable(created).compile(dialect=dialect))
+    key = [*table.primary_key]
+    for where in (select_after(key, [1, "a"]), tables.match_keys(key, [(1, "a")])):
+        assert "(s.t.id, " not in str(sa.select(table).where(where).compile(dialect=dialect))
+
+
+@pytest.mark.parametrize(
+    ("url", "text"),
+    [
+        ("oracle+oracledb://u@127.0.0.1/x", "pip install oracledb"),
+        ("db2+ibm_db://u@127.0.0.1/x", "pip install ibm-db-sa"),
+        ("firebird+firebird://u@/../x.fdb", "out of its root"),
+        ("firebird+firebird://u@/x.fdb?fb_client_library=x.so", "not allowed"),
+        ("mssql+pyodbc://u@h/x?driver=/x.so", "not allowed"),
+        ("oracle+oracledb://u@h/(HOST=other)", "must not contain"),
+    ],
+)
+async def test_a_wrong_url_is_explained(url: str, text: str, tmp_path: Path) -> None:
+    options = SqlAlchemySource.Options(url=url, table="t")
+    assert text in str(await check_failure(SqlAlchemySource, options, roots=FolderRoots(tmp_path)))
+
+
+@pytest.mark.parametrize(("isolated", "code"), [(True, "permission"), (False, "network")])
+async def test_the_rules_of_the_node_apply(isolated: bool, code: str) -> None:
+    context = make_context(SqlAlchemySource.Options(url="firebird+firebird://u@169.254.169.254/x"))
+    await (source := SqlAlchemySource()).initialize(replace(context, isolated=isolated, network=NetworkRules([])))
+    with pytest.raises(Permanent) as refused:
+        await source.check_connection()
+    await source.shutdown()
+    assert refused.value.code == code
