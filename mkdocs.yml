@@ -87,6 +87,7 @@ nav:
       - Sources, sinks and transforms:
           - Overview: plugins/README.md
           - SQL databases: plugins/sql.md
+          - Other SQL databases: plugins/sqlalchemy.md
           - DuckDB: plugins/duckdb.md
           - REST APIs: plugins/http.md
           - CSV: plugins/csv.md

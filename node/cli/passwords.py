@@ -23,6 +23,7 @@ from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
 from node.cli.output import print_warning
 from node.cli.text_files import read_text_file
+from node.spec.addresses import find_server_plugin
 from plugins.files.stores.schemes import STORE_OPTIONS
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
@@ -38,7 +39,7 @@ PASSWORD_SOURCES = {
 """Scheme of a server -> the variable and the file in which its password is looked up."""
 
 _URL = re.compile(
-    r"(?P<scheme>[a-z][a-z0-9+.-]*)://(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<server>[^/?#@]*)"
+    r"(?P<scheme>[a-z][a-z0-9+._-]*)://(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<server>[^/?#@]*)"
     r"(?P<path>[^?]*)(?:\?(?P<query>.*))?",
     re.IGNORECASE | re.DOTALL,
 )
@@ -109,6 +110,11 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         return replace(spec, options={**spec.options, "gcs": spec.options.get("gcs", {}) | key})
     if match is not None and scheme in ("http", "https"):
         return _complete_http(spec, match)
+    if match is not None and find_server_plugin(scheme) == "sqlalchemy":
+        url = _split_url(match)
+        password = url.pop_parameter("password") or os.environ.get("SQLALCHEMY_PASSWORD")
+        password = spec.password or url.password or password or _read_netrc(url.host, url.user)[1]
+        return replace(spec, url=str(url), password=password)
     if match is None or scheme not in PASSWORD_SOURCES:
         return spec
     url = _split_url(match)

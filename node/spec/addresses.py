@@ -18,6 +18,7 @@ DATABASE_FILES = ("sqlite", "duckdb")
 SCHEMES = {
     **dict.fromkeys(("postgresql", "postgres", "mysql", "mariadb", *DATABASE_FILES), "sql"),
     **dict.fromkeys(("clickhouse", "clickhouses"), "clickhouse"),
+    **dict.fromkeys(("firebird", "mssql", "oracle"), "sqlalchemy"),
     **dict.fromkeys(("mongodb", "mongodb+srv"), "mongodb"),
     **dict.fromkeys(("redis", "rediss"), "redis"),
     **dict.fromkeys(("amqp", "amqps"), "rabbitmq"),
@@ -48,7 +49,7 @@ SINK_FORMATS = ("parquet", "csv", "jsonl", *DATABASE_FILES)
 LAKE_FORMATS = ("delta", "iceberg")
 """Table formats. A table is a folder without a suffix, so its address names the format: `delta:lake/orders`."""
 
-_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)://|(duckdb|sqlite):", re.IGNORECASE)
+_SCHEME = re.compile(r"([a-z][a-z0-9+._-]*)://|(duckdb|sqlite):", re.IGNORECASE)
 
 
 class InvalidAddress(ValueError):
@@ -65,6 +66,11 @@ def split_lake_format(address: str) -> tuple[str, str]:
     """Split `delta:PATH` or `delta+s3://...` into the format and the place. The format is "" for other addresses."""
     match = re.match(rf"({'|'.join(LAKE_FORMATS)})(?::(?://)?|\+(?=\w+://))(?=.)", address, re.IGNORECASE)
     return (match[1].lower(), address[match.end() :]) if match else ("", address)
+
+
+def find_server_plugin(scheme: str) -> str | None:
+    """Return the plugin for the scheme of a server. A scheme that names a driver, as `db2+ibm_db`, is SQLAlchemy's."""
+    return SCHEMES.get(scheme, "sqlalchemy" if "+" in scheme else None)
 
 
 def split_suffix(address: str) -> tuple[str, str]:
@@ -120,10 +126,10 @@ def _build_server(url: str) -> dict[str, Any]:
     scheme = get_scheme(url)
     if scheme in DATABASE_FILES:  # as in SQLAlchemy: sqlite:///relative.db and sqlite:////absolute.db
         return build_database_file(re.sub(r"^///?", "", url.partition(":")[2]), scheme)
-    if scheme not in SCHEMES:
+    if (plugin := find_server_plugin(scheme)) is None:
         known = ", ".join(f"{name}://" for name in (*SCHEMES, *STORE_OPTIONS))
         raise InvalidAddress(f"the scheme {scheme}:// is not known; use a path, or one of {known}")
-    return {"plugin": SCHEMES[scheme], "url": url}
+    return {"plugin": plugin, "url": url}
 
 
 def _build_file(address: str, file_format: str) -> dict[str, Any]:

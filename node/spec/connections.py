@@ -91,7 +91,7 @@ def build_connection(
         raise InvalidOption("url", f"may have {MAX_URL_LENGTH} characters, and the connection {MAX_BYTES:,} bytes")
     scheme = addresses.get_scheme(given.url)
     kinds = addresses.SCHEMES | STORE_OPTIONS
-    if (kind := kinds.get(scheme)) is None:
+    if (kind := kinds.get(scheme) or addresses.find_server_plugin(scheme)) is None:
         raise InvalidOption("url", "has no known scheme", allowed=[f"{at}://" for at in kinds])
     for option, value in given.options.items():
         if option not in _OPTIONS.get(kind, ()) or isinstance(value, dict) == (option == "tls"):
@@ -134,7 +134,7 @@ def _split_url(url: str) -> SplitResult:
 
 def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
     """Move the password out of the URL. For HTTP and file stores, also move the user and the query into the options."""
-    parts = _split_url(spec.url)
+    parts = _split_url(spec.url[len(scheme) + 1 :])
     login, _, servers = parts.netloc.rpartition("@")
     user, _, in_url = login.partition(":")
     query = parse_qsl(parts.query, keep_blank_values=True)
@@ -222,6 +222,9 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
 
 def _parse_endpoints(url: str) -> list[Endpoint]:
     scheme, endpoints = addresses.get_scheme(url), []
+    if addresses.find_server_plugin(scheme) == "sqlalchemy":
+        url = url[len(scheme) + 1 :]
+        return [(urlsplit(url).hostname or "localhost", urlsplit(url).port or 0)]
     for host, server in zip(parse_hosts(url), urlsplit(url).netloc.rpartition("@")[2].split(","), strict=True):
         port = int(urlsplit(f"//{server}").port or DEFAULT_PORTS.get(scheme, 0))
         parent = host.partition(".")[2] if host.count(".") > 1 else host

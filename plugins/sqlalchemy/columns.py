@@ -14,12 +14,13 @@ from collect_node.plugin.values import build_converter, to_json_value
 
 MAX_KEY_LENGTH = 250
 """Characters of all texts of a primary key. Firebird's smallest page allows 253."""
-_MAX_VARCHAR = 500
+_MAX_VARCHAR = 255
 """Longer texts get a large object, because a row of Firebird has at most 64 KB."""
 _DECLARATIONS = {
     "firebird": {
         "varchar": "VARCHAR({}) CHARACTER SET UTF8",
         "text": "BLOB SUB_TYPE TEXT CHARACTER SET UTF8",
+        "float64": "DOUBLE PRECISION",
         "datetime": "TIMESTAMP",
         "time": "TIME",
     },
@@ -47,6 +48,24 @@ _KINDS: Sequence[tuple[Any, str]] = (
 _JSON_KINDS = ("json", *types.NESTED_KINDS)
 
 
+class _PlainBinary(sa.types.UserDefinedType[bytes]):
+    """Passes bytes to the driver as they are. The type of Firebird's dialect fails on None."""
+
+    cache_ok = True
+
+
+def adjust_column(column: sa.Column[Any]) -> None:
+    """Change how SQLAlchemy passes the values of a reflected column."""
+    if isinstance(column.type, sa.Numeric | sa.Float):  # otherwise it rounds some values
+        column.type.asdecimal = not isinstance(column.type, sa.Float)
+    elif isinstance(column.type, sa.String):  # otherwise it names the collation in a CAST, which Firebird refuses
+        column.type.collation = None
+    elif type(column.type).__name__ == "FBBIGINT":  # otherwise it casts parameters to 32 bits
+        column.type = sa.BigInteger()
+    elif type(column.type).__name__ == "FBBLOB":
+        column.type = _PlainBinary()
+
+
 def get_system(dialect: sa.Dialect) -> str:
     return dialect.name.partition(".")[0]
 
@@ -67,7 +86,7 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
         own = Type("decimal", 19, 4)
     elif isinstance(native, sa.DateTime):
         own = Type("timestamp" if native.timezone or name == "DATETIMEOFFSET" else "datetime")
-    elif own == types.TEXT and (name.endswith(("RAW", "BINARY")) or (system, name) == ("mssql", "TIMESTAMP")):
+    elif own == types.TEXT and (name.upper().endswith(("RAW", "BINARY")) or (system, name) == ("mssql", "TIMESTAMP")):
         own = Type("binary")
     elif own == types.TEXT and isinstance(native, sa.String):
         own = Type("text", length=native.length or None)
@@ -99,7 +118,7 @@ def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str
     if kind != "text" and (kind in known or kind in _PORTABLE_TYPES):
         return known.get(kind) or str(_PORTABLE_TYPES[kind].compile(dialect))
     if length := limit_text(field, key):
-        length *= 2 if system in ("mssql", "oracle") and own.kind == "text" and field.name not in key else 1  # UTF-16
+        length *= 2 if own.kind == "text" and field.name not in key else 1  # UTF-16
         return known["varchar"].format(length) if known else str(sa.Unicode(length).compile(dialect))
     return known.get("text") or str(sa.UnicodeText().compile(dialect))
 

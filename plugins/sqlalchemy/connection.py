@@ -49,9 +49,9 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
     ]
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "REPORTS_DB"})] = None
     schema: Annotated[str | None, about("The schema of the tables. By default that of the user.", "dbo")] = None
-    timeout: Annotated[
-        float, about("Seconds to wait for one batch, commit or publication.", 600, gt=0, le=86_400)
-    ] = 3600.0
+    timeout: Annotated[float, about("Seconds to wait for one batch, commit or publication.", 600, gt=0, le=86_400)] = (
+        3600.0
+    )
 
     def __post_init__(self) -> None:
         require_package("url", "sqlalchemy", "sqlalchemy")
@@ -201,7 +201,7 @@ class Connection:
 
         try:
             yield
-        except (sa.exc.SQLAlchemyError, UnicodeError) as error:
+        except (sa.exc.SQLAlchemyError, ValueError) as error:  # drivers raise the latter for a value out of range
             text = self._describe_error(error)
             is_lost = getattr(error, "connection_invalidated", False) or isinstance(error, sa.exc.OperationalError)
             is_temporary = is_lost or (_TEMPORARY.search(text) and not isinstance(error, sa.exc.IntegrityError))

@@ -19,7 +19,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import convert_value, to_json_value
 from plugins.boundary import find_future_limit
 from plugins.option_decoding import find_nearest_name
-from plugins.sqlalchemy.columns import build_loader, describe_column, dump_value, get_system
+from plugins.sqlalchemy.columns import adjust_column, build_loader, describe_column, dump_value, get_system
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX
 
 CURSOR_KINDS = ("int64", "decimal", "float64", "date", "datetime", "timestamp")
@@ -38,8 +38,7 @@ def reflect_table(db: sa.Connection, schema: str | None, name: str) -> sa.Table 
     with warnings.catch_warnings(action="ignore", category=sa.exc.SAWarning):  # about indexes and unknown types
         table = sa.Table(name, sa.MetaData(), schema=schema, autoload_with=db, resolve_fks=False)
     for column in table.columns:
-        if isinstance(column.type, sa.Numeric | sa.Float):  # otherwise SQLAlchemy rounds some values
-            column.type.asdecimal = not isinstance(column.type, sa.Float)
+        adjust_column(column)
     return table
 
 

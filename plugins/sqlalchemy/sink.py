@@ -7,8 +7,19 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 from msgspec.structs import replace
 
 from collect_node.plugin import (
-    Batch, Checkpoint, InvalidOption, Permanent, PluginContext, Position, RunSummary, Sink, SinkContext, SinkHistory,
-    about, parse_type, types,
+    Batch,
+    Checkpoint,
+    InvalidOption,
+    Permanent,
+    PluginContext,
+    Position,
+    RunSummary,
+    Sink,
+    SinkContext,
+    SinkHistory,
+    about,
+    parse_type,
+    types,
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent

@@ -4,7 +4,17 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Annotated
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, PluginContext, ShardPlan, Source, Stream, about
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    ShardPlan,
+    Source,
+    Stream,
+    about,
+)
 from plugins.sqlalchemy.connection import Connection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:

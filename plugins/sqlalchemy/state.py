@@ -1,8 +1,8 @@
 """Stores positions and staged rows in the destination database, and lets one writer of a table work at a time.
 
 `_collect_positions` has one row for each value of the option `table`. Each transaction of the sink first updates this
-row, which locks it, and then reads the `State` in it. So positions and records are committed together, and a writer that
-wakes up late sees that its position has moved.
+row, which locks it, and then reads the `State` in it. So positions and records are committed together, and a writer
+that wakes up late sees that its position has moved.
 
 Rows that must stay hidden wait in `_collect_chunks`, as compressed chunks of text. They need no table of their own, so
 staging takes no DDL, which some databases commit at once and others cannot use before it is committed.
@@ -107,7 +107,7 @@ class State(msgspec.Struct):
         return set(itertools.chain(*lists, *(table.saved for table in self.tables.values())))
 
 
-class CommitFirst(Exception):  # noqa: N818 -- not an error
+class CommitFirst(Exception):
     """Commit what the transaction has done so far, and call its function again."""
 
 

@@ -113,7 +113,10 @@ class Destination:
         def declare_columns(table: TableState) -> set[tuple[str, Any]]:
             """The text of a key must be the same for equal values, so its type counts too."""
             return {
-                (at.name.lower(), (declare_column(at, table.key, self._db.dialect), at.name in table.key and at.type.scale))
+                (
+                    at.name.lower(),
+                    (declare_column(at, table.key, self._db.dialect), at.name in table.key and at.type.scale),
+                )
                 for at in table.columns
                 if at.name.lower() in self._columns
             }
@@ -211,7 +214,9 @@ class Destination:
                 raise Permanent(f"{problem}; {remedy}", code="schema-changed") from None
         return loaded
 
-    def _change_rows(self, rows: list[Record], deleted: set[int], key: list[sa.Column[Any]]) -> tuple[list[Record], int]:
+    def _change_rows(
+        self, rows: list[Record], deleted: set[int], key: list[sa.Column[Any]]
+    ) -> tuple[list[Record], int]:
         """Update and delete rows. Returns the rows that remain to be inserted, and how many were deleted.
 
         Keys are compared here. If the database takes two different keys for one, it refuses the second row.
@@ -220,7 +225,9 @@ class Destination:
         last = {tuple(row[at.key] for at in key): None if n in deleted else row for n, row in enumerate(rows)}
         stored, keys, step = set[tuple[Any, ...]](), [*last], _MAX_PARAMETERS // len(key)
         for start in range(0, len(keys), step):
-            stored |= {*map(tuple, self._db.execute(sa.select(*key).where(match_keys(key, keys[start : start + step]))))}
+            stored |= {
+                *map(tuple, self._db.execute(sa.select(*key).where(match_keys(key, keys[start : start + step]))))
+            }
         names = [f"collect_key_{n}" for n in range(len(key))]
         where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
         found = [(dict(zip(names, at, strict=True)), row) for at, row in last.items() if at in stored]

@@ -13,8 +13,23 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from collect_node.plugin import (
-    Batch, Checkpoint, Field, Permanent, PluginContext, Position, PositionMoved, RecordError, RecordsRefused, Retryable,
-    RunSummary, Schema, SinkContext, SinkHistory, Type, parse_type, types,
+    Batch,
+    Checkpoint,
+    Field,
+    Permanent,
+    PluginContext,
+    Position,
+    PositionMoved,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    RunSummary,
+    Schema,
+    SinkContext,
+    SinkHistory,
+    Type,
+    parse_type,
+    types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
@@ -118,7 +133,9 @@ class Writer:
             run = self._get_run(task)
             if load or (run.is_staged and self._shard.replaces):
                 self._require_ownership(table, self._shard.task)
-            starts_over = table.own.is_made and bool(load or self._starts_over) and not table.is_foreign(self._shard.task)
+            starts_over = (
+                table.own.is_made and bool(load or self._starts_over) and not table.is_foreign(self._shard.task)
+            )
             loaded = task.loads.get(name, ("", Staged()))
             staged = loaded[1] if load and loaded[0] == load else run.staged.get(name, Staged())
             foreign = set() if starts_over else table.foreign
@@ -152,7 +169,12 @@ class Writer:
                 raise Permanent(f"the field {name!r} differs from another only in case; {remedy}", code="column")
 
     def _find_refusals(
-        self, evolution: SchemaEvolution, foreign: set[str], values: Mapping[str, list[Any]], key: Sequence[str], count: int
+        self,
+        evolution: SchemaEvolution,
+        foreign: set[str],
+        values: Mapping[str, list[Any]],
+        key: Sequence[str],
+        count: int,
     ) -> dict[int, str]:
         """Return why the database would refuse or change some rows, by their index."""
         reasons = dict[int, str]()
@@ -199,7 +221,9 @@ class Writer:
                 self._get_load(task, write.table, write.step.load).chunks = {}
             elif run.is_staged or write.step.load:
                 load = write.step.load
-                staged = self._get_load(task, write.table, load) if load else run.staged.setdefault(write.table, Staged())
+                staged = (
+                    self._get_load(task, write.table, load) if load else run.staged.setdefault(write.table, Staged())
+                )
                 staged.columns, staged.key = merge_fields(staged.columns, write.fields), [*write.key]
                 if write.chunk.rows:
                     staged.chunks.setdefault(self._shard.shard, []).append(self._store.add_chunk(state, write.chunk))
@@ -330,7 +354,9 @@ class Writer:
             losses, min_rows = [], state.get_task(task).min_rows
             for name, expected in min_rows.items():
                 table = self.open_table(state, name)
-                if not table.own.step and (rows := table.count_rows(MAX_VERIFIED_ROWS)) < min(expected, MAX_VERIFIED_ROWS):
+                if not table.own.step and (rows := table.count_rows(MAX_VERIFIED_ROWS)) < min(
+                    expected, MAX_VERIFIED_ROWS
+                ):
                     found = "does not exist" if table.table is None else f"has {rows} rows instead of {expected}"
                     losses.append(f"table {name!r} {found}")
                     min_rows[name] = rows if accept else expected

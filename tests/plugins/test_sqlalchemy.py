@@ -1,4 +1,5 @@
 """The SQLAlchemy plugins on an embedded Firebird. Its own driver, without SQLAlchemy, is the judge."""
+# ruff: noqa: DTZ001 -- Firebird 3 has no time zones
 
 import datetime as dt
 import random
@@ -14,8 +15,18 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from collect_node.plugin import (
-    Batch, Checkpoint, CollectRequest, JsonText, Permanent, Record, RecordsRefused, RunSummary, Schema, Since,
-    SinkContext, build_schema,
+    Batch,
+    Checkpoint,
+    CollectRequest,
+    JsonText,
+    Permanent,
+    Record,
+    RecordsRefused,
+    RunSummary,
+    Schema,
+    Since,
+    SinkContext,
+    build_schema,
 )
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import ALL_ROWS, CopyContext
@@ -27,7 +38,11 @@ from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.sqlalchemy.state import TableState, define_tables
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning"),  # SQLAlchemy leaves some to the driver
+]
+UNTYPED = Schema()
 URL = "firebird+firebird://sysdba@/shop.fdb"
 
 
@@ -53,7 +68,7 @@ class Database:
         await (sink := SqlAlchemySink()).initialize(make_context(given, roots=self.roots))
         return sink
 
-    async def load(self, rows: Sequence[Record], schema: Schema = Schema(), **context: Any) -> None:
+    async def load(self, rows: Sequence[Record], schema: Schema = UNTYPED, **context: Any) -> None:
         """Write and publish a run."""
         self.runs += 1
         sink = await self.create_sink(on_delete=context.pop("on_delete", None))
@@ -90,7 +105,9 @@ async def test_the_sink_meets_the_contract(db: Database, mode: str) -> None:
 
 @pytest.mark.parametrize("key", [", PRIMARY KEY (name, price, id)", ""])
 async def test_the_source_meets_the_contract(db: Database, key: str) -> None:
-    columns = "id int NOT NULL, name varchar(9) COLLATE UNICODE_CI NOT NULL, price numeric(18,4) NOT NULL, seen timestamp"
+    columns = (
+        "id int NOT NULL, name varchar(9) NOT NULL COLLATE UNICODE_CI, price numeric(18,4) NOT NULL, seen timestamp"
+    )
     db.execute(f"CREATE TABLE t ({columns}{key})")
     chance = random.Random(1)
     for number in range(20):
@@ -150,7 +167,9 @@ async def test_every_type_is_stored_exactly(db: Database) -> None:
     sink = await db.create_sink()
     assert [row async for batch in sink.read_copy(CopyContext(task="a"), ALL_ROWS) for row in batch.records] == rows
     await sink.shutdown()
-    read = await check_source(SqlAlchemySource, SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots, sizes=(9,))
+    read = await check_source(
+        SqlAlchemySource, SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots, sizes=(9,)
+    )
     assert [read[0][name] for name in ("c4", "c6", "c11", "c12")] == [stored["c4"], stored["c6"], stored["c11"], "AP8="]
 
 

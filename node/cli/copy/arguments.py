@@ -29,7 +29,7 @@ from plugins.registry import Registry
 Table = dict[str, Any]
 TABLE_OPTIONS = {
     "sql": "table", "postgresql-changes": "table", "mysql-changes": "table",
-    "clickhouse": "table",
+    "clickhouse": "table", "sqlalchemy": "table",
     "mongodb": "collection", "mongodb-changes": "collection",
 }  # fmt: skip
 """Plugin -> its option that names a table."""
@@ -221,7 +221,7 @@ def _name_source(address: str) -> str:
     """Name the data at an address: its file without suffixes, its folder, its database or its host."""
     if address == addresses.STANDARD_STREAM:
         return "stdin"
-    if addresses.get_scheme(address) in addresses.SCHEMES:
+    if addresses.find_server_plugin(addresses.get_scheme(address)):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
@@ -234,7 +234,9 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     """Tell the source what to read. Returns the name of its only table, or `{stream}` for several."""
     source, tables = task["source"], arguments.tables
     option = TABLE_OPTIONS.get(source["plugin"])
-    if source["plugin"] != "sql" and (arguments.query or arguments.schema):
+    if source["plugin"] == "sqlalchemy" and arguments.query:
+        raise UsageError("--query does not work through SQLAlchemy; create a view, and name it with --table")
+    if source["plugin"] not in ("sql", "sqlalchemy") and (arguments.query or arguments.schema):
         raise UsageError(f"{'--query' if arguments.query else '--schema'} needs an SQL database as the source")
     if source["plugin"] == "excel" and (tables or not _takes_one_table(task["sink"], arguments)):
         option = "sheet"
@@ -254,7 +256,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
         return tables[0]
-    if option == "table" and source["plugin"] != "clickhouse":
+    if option == "table" and source["plugin"] not in ("clickhouse", "sqlalchemy"):
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
         source |= {"schema": schema, "exclude": ["_collect_*"]}
