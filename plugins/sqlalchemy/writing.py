@@ -183,9 +183,10 @@ class Writer:
             for at, value in enumerate(values.get(name, [None] * count)):
                 if value is None:
                     reasons[at] = f"{name}: the key has no value"
-                elif (column := evolution.get_column(name)).name not in foreign and len(
-                    columns.dump_value(value, column.type) or ""
-                ) > limit:
+                    continue
+                column = evolution.get_column(name)
+                size = len((columns.dump_value(value, column.type) or "").encode("utf-16-le")) // 2
+                if size > limit and column.name not in foreign:
                     reasons[at] = f"{name}: a field of the key may have at most {limit} characters"
         for name, found in values.items():
             column = evolution.get_column(name)
