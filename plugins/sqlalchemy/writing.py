@@ -371,8 +371,9 @@ class Writer:
             run, stored = state.get_task(context.task).runs.get(context.run, Run(0)), self._store.list_stored_chunks()
             lost = {key for at in run.staged.values() for key in shards if not stored >= {*at.chunks.get(key, ())}}
             for key in lost if discard else ():
-                for by_shard in (run.shards, *(at.chunks for at in run.staged.values())):
-                    by_shard.pop(key, None)
+                run.shards.pop(key, None)
+                for staged in run.staged.values():
+                    staged.chunks.pop(key, None)
             return {key: run.shards[key].position for key in shards if key in run.shards and key not in lost}
 
         return self._store.change_state(list_positions)

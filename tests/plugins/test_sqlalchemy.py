@@ -9,7 +9,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-import firebird.driver as firebird
+import firebird.driver as firebird  # type: ignore[import-untyped]  # it has no marker
 import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace

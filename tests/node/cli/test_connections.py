@@ -59,5 +59,5 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
 
 
 def test_errors_do_not_show_the_password() -> None:
-    for url in (f"postgresql://me:{PASSWORD}@db/shop", f"oracle://me:{PASSWORD}@db/shop"):
+    for url in (f"postgresql://me:{PASSWORD}@db/shop", f"unknown://me:{PASSWORD}@db/shop"):
         assert "w0rd" not in collect("connections", "add", "shop", url, "--local", code=USAGE)
