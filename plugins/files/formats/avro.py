@@ -174,6 +174,7 @@ class AvroFile:
         if not isinstance(schema, dict) or schema["type"] != "record":
             schema = {"type": "record", "name": "_Value", "fields": [{"name": "value", "type": schema}]}
         self._schema = cast("dict[str, Any]", fastavro.parse_schema(schema, _ignore_default_error=True))
+        self._is_recursive = _is_recursive(self._schema, ())
         columns = _translate_schema(self._schema, {}).children
         self.fields = [
             Field(column.name, column.type, nullable=_is_nullable(field["type"], column.type))
@@ -190,18 +191,31 @@ class AvroFile:
             yield count, data
 
     def decode_block(self, count: int, data: bytes, skip: int) -> Items:
-        from fastavro import schemaless_reader
+        from fastavro import _read_py, schemaless_reader
 
+        # The compiled reader overflows the stack if a record is nested too deeply.
+        read = _read_py.schemaless_reader if self._is_recursive else schemaless_reader
         content = self._decompress(data)
         block, size = io.BytesIO(content), len(content) // count + 1
         for number in range(count):
-            record: Any = schemaless_reader(block, self._schema, None)
+            record: Any = read(block, self._schema, None)
             if number == count - 1 and block.tell() != len(content):
                 raise ValueError("a block has more bytes than its records")
             for name in self._json_fields:
                 record[name] = to_json_value(record[name])
             if number >= skip:
                 yield record, size
+
+
+def _is_recursive(schema: Any, parents: tuple[str, ...]) -> bool:
+    """Check whether a record of a parsed schema can contain itself."""
+    if isinstance(schema, list):
+        return any(_is_recursive(branch, parents) for branch in schema)
+    if isinstance(schema, str):
+        return schema in parents
+    if schema["type"] in ("record", "error"):
+        return _is_recursive([field["type"] for field in schema["fields"]], (*parents, schema["name"]))
+    return _is_recursive(schema.get({"array": "items", "map": "values"}.get(schema["type"], "type")), parents)
 
 
 def _is_nullable(schema: Any, kind: Type) -> bool:
@@ -216,6 +230,8 @@ def open_avro_file(input_file: InputFile) -> Iterator[AvroFile]:
             yield AvroFile(io.BufferedReader(stream))  # type: ignore[type-var]
         except (CollectError, OSError):
             raise
+        except RecursionError:
+            raise Permanent(f"{input_file.name}: a record is nested too deeply", code="source-damaged") from None
         except Exception as error:  # noqa: BLE001 -- fastavro raises whatever the damaged bytes lead to
             raise Permanent(
                 f"{input_file.name}: this is not a valid Avro file ({str(error)[:200] or 'it is truncated'}); write it "

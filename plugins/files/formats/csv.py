@@ -27,7 +27,6 @@ from collect_node.plugin import (
     Erasure,
     Field,
     Permanent,
-    PluginContext,
     Record,
     RecordError,
     Schema,
@@ -61,11 +60,6 @@ class CsvSource(FileSource[CsvOptions]):
     Reader = CsvReader
     suffixes = (".csv", ".tsv")
     columnar = True
-
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        if context.legacy and self.options.header == "auto":  # version 1.0.0 always took the first line
-            self.options = msgspec.structs.replace(self.options, header=True)
 
     def _samples_types(self) -> bool:
         return self.options.infer or bool(self.options.types)

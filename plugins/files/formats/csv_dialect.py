@@ -40,13 +40,13 @@ class CsvOptions(FileOptions, kw_only=True):
         str, about("A character that makes the next one literal, as in files from MySQL and Spark.", "\\")
     ] = ""
     header: Annotated[
-        bool | Literal["auto", "skip"],
+        bool | Literal["skip"] | None,
         about(
-            "Whether the first record names the columns. `auto`: it does, unless it begins with a number or a date. "
+            "Whether the first record names the columns. By default it does, with a warning if it looks like data. "
             "`skip`: ignore it and use `columns`.",
             "skip",
         ),
-    ] = "auto"
+    ] = None
     columns: Annotated[
         list[str],
         about(
@@ -85,7 +85,7 @@ class CsvOptions(FileOptions, kw_only=True):
         super().__post_init__()
         self._check_special_chars()
         check_type_names(self.types)
-        if self.header in (True, "auto") and self.columns:
+        if self.header in (True, None) and self.columns:
             raise InvalidOption(
                 "columns",
                 "cannot be given, because the header names them",
@@ -201,29 +201,18 @@ def has_surplus_values(row: Sequence[str], width: int) -> bool:
     return bool("".join(row[width:]).strip())
 
 
-def judge_first_row(row: Sequence[str]) -> tuple[bool, str]:
-    """Decide whether the first record is a header. Also returns a warning if there is any doubt.
-
-    Later rows play no part, so that the decision stays the same while a file grows.
-    """
-    if not row or not _VALUE.fullmatch(row[0]):
-        return True, ""
-    numbers = [int(text) for text in row if text.isdecimal() and len(text) < 5]
-    counts_up = len(numbers) > 1 and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
-    if counts_up and len(numbers) == sum(1 for text in row if _VALUE.fullmatch(text)):  # years, or 0, 1, 2 from pandas
-        return (
-            True,
-            f"the first line begins with {row[0]}, but is read as the header; if it is data, set header = false",
-        )
-    return False, f"the first line begins with {row[0]}, so it is read as data; if it is the header, set header = true"
+def looks_like_data(row: Sequence[str]) -> bool:
+    """Check whether a first record begins with a number or a date. It may still be a header, such as `2020,2025`."""
+    return bool(row and _VALUE.fullmatch(row[0]))
 
 
 def has_row_names(lines: Sequence[str], header: Sequence[str], rows: Sequence[Sequence[str]]) -> bool:
-    """Recognise a table from R's `write.table`: each row begins with a quoted name that has no column."""
+    """Recognise a table from R's `write.table`: the rows begin with a quoted name that has no column."""
     is_quoted = len(lines) > 1 and lines[0].startswith('"') and lines[1].startswith('"')
     if not (is_quoted and len(header) > 1 and all(header) and rows):
         return False
-    return len(rows[0]) == len(header) + 1 and has_surplus_values(rows[0], len(header))
+    longer = [len(row) == len(header) + 1 and has_surplus_values(row, len(header)) for row in rows]
+    return longer[0] and 2 * sum(longer) > len(longer)
 
 
 def check_header(width: int, rows: Sequence[Sequence[str]], line: int, name: str) -> None:

@@ -195,13 +195,13 @@ class CsvReader(BlockReader):
     def _read_header(self) -> tuple[list[str], list[str]]:
         """Return the first record if it is a header, and the names of the columns."""
         options = self.options
-        if not options.header and options.columns:
+        if options.header is False and options.columns:
             return [], list(options.columns)
-        header, is_header = self._read_first_row(), bool(options.header)
-        if options.header == "auto":
-            is_header, doubt = csv_dialect.judge_first_row(header)
-            self.warnings = [f"{self._name}: {doubt}"] if doubt else []
-        if not is_header:
+        header = self._read_first_row()
+        if options.header is None and csv_dialect.looks_like_data(header):
+            problem = f"the first line begins with {header[0].strip()}, but is read as the header"
+            self.warnings = [f"{self._name}: {problem}; if it is data, set header = false, otherwise header = true"]
+        if options.header is False:
             self._text.rewind()
             self._reset_parser()
             return [], [f"column_{index}" for index in range(1, len(header) + 1)]
@@ -273,7 +273,7 @@ class CsvReader(BlockReader):
     def _seek_segment(self, segment: Segment) -> None:
         """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the plan."""
         first = self._text.get_offset()
-        self.position = start = first if segment.start is None else segment.start
+        self.position = start = max(first, segment.start or 0)  # an earlier run may have seen only part of the header
         self.data_end = find_tail_offset(self._stream, self._input_file.size, self.options.skip_footer, self.line_end)
         end = self.data_end if segment.end is None else segment.end
         self._start_parsing_at_offset(

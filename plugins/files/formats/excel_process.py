@@ -15,6 +15,7 @@ import datetime as dt
 import fnmatch
 import io
 import itertools
+import os
 import pickle
 import re
 import resource
@@ -23,7 +24,8 @@ import zipfile
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MAX_MEMORY_BYTES = 4 << 30
+MIN_MEMORY_BYTES, MAX_MEMORY_BYTES, MEMORY_RATIO = 1 << 30, 4 << 30, 1000
+"""The memory limit grows with the size of the file, so that a small one cannot take all of it."""
 MAX_UNPACKED_BYTES = 2 << 30
 MAX_COMPRESSION_RATIO = 200
 """Applies above `MIN_BOMB_BYTES`. Real sheets shrink to a twentieth, and deflate reaches a thousandth."""
@@ -31,7 +33,7 @@ MIN_BOMB_BYTES = 1 << 26
 CHUNK_CELLS = 20_000
 NO_RESULT = "\ufdd0"
 """Replaces the missing result of a formula. It is a noncharacter, so no text contains it."""
-TOO_LARGE = "it needs more than 4 GB of memory, or has cells very far apart; save the sheet as CSV"
+TOO_LARGE = "it needs too much memory; delete cells that are very far apart from the table, or save the sheet as CSV"
 
 _ERROR_TEXTS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
 _XLSX_ERROR = re.compile(rb"""(<(?:\w+:)?c\s[^<>]*?\bt=["'])e(?=["'])""")
@@ -46,6 +48,8 @@ _XLS_ERROR = re.compile(
     re.DOTALL,
 )
 """The records BOOLERR and FORMULA with an error."""
+_XLS_STYLES = re.compile(rb"(?:\xe0\0\x14\0.{20}){15,}|(?:\xe0\0\x10\0.{16}){15,}", re.DOTALL)
+"""The list of XF records, in Excel 97 and in Excel 95. It has at least 15."""
 
 
 def _repair_xlsx_sheet(data: bytes) -> bytes:
@@ -98,13 +102,39 @@ def _rewrite_package(data: bytes, rewrite: Callable[[str, bytes], bytes]) -> byt
     return result.getvalue()
 
 
+def _clear_xls_formats(match: re.Match[bytes]) -> bytes:
+    records = bytearray(match[0])
+    for at in range(0, len(records), 4 + records[2]):
+        records[at + 6 : at + 8] = b"\0\0"
+    return bytes(records)
+
+
+def _remove_formats(data: bytes) -> bytes:
+    """Return a workbook that gives numbers in place of dates."""
+    if not data.startswith(b"PK"):
+        return _XLS_STYLES.sub(_clear_xls_formats, data)
+    empty = {"styles.xml": b"<styleSheet/>", "styles.bin": b"\xe9\x04\x04\0\0\0\0"}  # BrtBeginCellXFs, with none
+    return _rewrite_package(data, lambda part, content: empty.get(part.rpartition("/")[2], content))
+
+
+def _counts_from_1904(data: bytes) -> bool:
+    """Read the record DATEMODE of .xls, the record BrtWbProp of .xlsb, or the attribute of .xlsx."""
+    if not data.startswith(b"PK"):
+        flags = re.search(rb"\x22\0\x02\0([\0\x01])\0", data)
+    elif "xl/workbook.bin" in (package := zipfile.ZipFile(io.BytesIO(data))).namelist():
+        flags = re.search(rb"(?s)\x99\x01[\x0c-\x7f](.)", package.read("xl/workbook.bin"))
+    else:
+        return bool(re.search(rb"""date1904=["'](?:1|true)""", data))
+    return bool(flags and flags[1][0] & 1)
+
+
 def _repair_early_dates(data: bytes, name: str, rows: list[list[Any]]) -> None:
-    """Replace the times of day that are really negative dates. Without its styles, a workbook gives their numbers."""
+    """Replace the times of day that are really negative dates."""
     from python_calamine import CalamineWorkbook
 
-    plain = _rewrite_package(data, lambda part, content: b"<styleSheet/>" if part.endswith("styles.xml") else content)
-    numbers = CalamineWorkbook.from_filelike(io.BytesIO(plain)).get_sheet_by_name(name).to_python(skip_empty_area=False)
-    epoch = dt.datetime(1904, 1, 1) if re.search(rb'date1904="(?:1|true)"', data) else dt.datetime(1899, 12, 30)  # noqa: DTZ001
+    plain = CalamineWorkbook.from_filelike(io.BytesIO(_remove_formats(data)))
+    numbers = plain.get_sheet_by_name(name).to_python(skip_empty_area=False)
+    epoch = dt.datetime(1904, 1, 1) if _counts_from_1904(data) else dt.datetime(1899, 12, 30)  # noqa: DTZ001
     for row, serials in zip(rows, numbers, strict=True):
         for index, serial in enumerate(serials):
             if type(row[index]) is dt.time and isinstance(serial, float | int) and serial < 0:
@@ -118,11 +148,12 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
     """Yield the messages for the sheets with this name or pattern. Empty sheets match no pattern."""
     from python_calamine import CalamineWorkbook, SheetTypeEnum
 
-    if is_package := data.startswith(b"PK"):
+    if data.startswith(b"PK"):
         data = _rewrite_package(data, _repair_part)
     elif _XLS_ERROR.search(data):
         yield "warning", "error cells such as #N/A are read as null in an .xls file; save it as .xlsx to keep them"
     workbook = CalamineWorkbook.from_filelike(io.BytesIO(data))
+    may_be_negative = not data.startswith(b"PK") or b"v>-" in data or b"xl/workbook.bin" in data
     names = [sheet.name for sheet in workbook.sheets_metadata if sheet.typ == SheetTypeEnum.WorkSheet]
     for name in [wanted] if wanted in names else fnmatch.filter(names, wanted):
         sheet = workbook.get_sheet_by_name(name)
@@ -130,14 +161,15 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
             yield "sheet", name
         if with_rows and sheet.start is not None:
             rows = sheet.to_python(skip_empty_area=False)
-            if is_package and b"<v>-" in data and dt.time in map(type, itertools.chain.from_iterable(rows)):
+            if may_be_negative and dt.time in map(type, itertools.chain.from_iterable(rows)):
                 _repair_early_dates(data, name, rows)
             step = CHUNK_CELLS // len(rows[0]) + 1
             yield from (("rows", rows[at : at + step]) for at in range(0, len(rows), step))
 
 
 def main() -> None:
-    for limit, value in ((resource.RLIMIT_AS, MAX_MEMORY_BYTES), (resource.RLIMIT_CORE, 0)):
+    memory = min(MIN_MEMORY_BYTES + MEMORY_RATIO * os.fstat(0).st_size, MAX_MEMORY_BYTES)
+    for limit, value in ((resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
         with contextlib.suppress(ValueError, OSError):  # the limit is lower already, or the system has none
             resource.setrlimit(limit, (value, value))
     try:

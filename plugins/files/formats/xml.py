@@ -7,6 +7,7 @@ entity. libxml2 limits the expansion of internal entities, the depth of nesting 
 import collections
 import contextlib
 import itertools
+import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any
 
@@ -26,6 +27,8 @@ SAMPLE_BYTES = 1 << 20
 MAX_RECORD_ELEMENTS = 1_000_000
 MAX_REPORTED_NAMES = 20
 _XSI = "{http://www.w3.org/2001/XMLSchema-instance}"
+_MARKUP_DECLARATION = re.compile(r"\s*<![A-Z]")
+_ATTRIBUTE_DEFAULT = re.compile(rb"""<!ATTLIST \S+ (?!xmlns)[^>"']*["']""")
 
 Element = Any
 """An element of lxml."""
@@ -86,7 +89,23 @@ def read_head(input_file: InputFile) -> Element:
             root = next(events, (None, None))[1] if root is None else root
     if root is None:
         raise _build_syntax_error(input_file.name, "there is no element in the first megabyte")
+    dtd = root.getroottree().docinfo.internalDTD
+    for entity in dtd.iterentities() if dtd is not None else ():
+        if "<" in (entity.content or "") and not _MARKUP_DECLARATION.match(entity.content):
+            raise Permanent(  # the parser reports the elements of an entity only where it is first used
+                f"{input_file.name}: the entity {entity.name} contains elements, which is not supported; expand it "
+                "first, for example with `xmllint --noent`",
+                code="format",
+            )
     return root
+
+
+def has_attribute_defaults(root: Element) -> bool:
+    """The parser cannot apply them without also loading external DTDs."""
+    from lxml import etree
+
+    tree = root.getroottree()
+    return tree.docinfo.internalDTD is not None and bool(_ATTRIBUTE_DEFAULT.search(etree.tostring(tree)))
 
 
 def _get_local_name(tag: str) -> str:
@@ -129,6 +148,14 @@ def _list_record_candidates(parent: Element) -> list[str]:
 
 def _format_path(element: Element) -> str:
     return "".join(f"/{_get_local_name(part.tag)}" for part in reversed([element, *element.iterancestors()]))
+
+
+def _follows_text(element: Element, *, is_record: bool) -> bool:
+    """Check for text between an element and its previous sibling, or after the last child of a container."""
+    before = element.getprevious()
+    if before is not None and (before.tail or "").strip():
+        return True
+    return not is_record and len(element) > 0 and bool((element[-1].tail or "").strip())
 
 
 class RecordBuilder:
@@ -192,6 +219,9 @@ class XmlReader(SequenceReader):
         self._path = "/".join(steps if steps[0] == "" else ["", *steps])
         self._is_absolute = steps[0] == ""
         self._builder = RecordBuilder(self.options.lists)
+        if has_attribute_defaults(root):
+            problem = "the default values of attributes in its DTD are not filled in"
+            self.warnings = [f"{self._name}: {problem}; to get them, convert the file with `xmllint --dtdattr`"]
         for parent in root.iter():
             if len(parent) > 1:
                 counts = collections.Counter(child.tag for child in parent)
@@ -216,6 +246,8 @@ class XmlReader(SequenceReader):
                     record, elements = element if is_match else None, 0
                 else:
                     path, parent = paths.pop(), element.getparent()
+                    if _follows_text(element, is_record=record is not None):
+                        yield "a text is outside the records", 20
                     if record is not None:
                         yield record, size + 20 * elements + 20
                     elif parent is not None and (element.attrib or (element.text or "").strip()):

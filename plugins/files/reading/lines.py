@@ -176,7 +176,10 @@ def find_resume_offset(input_file: InputFile, at: int) -> int:
     with input_file.open() as stream:
         line_end = detect_line_end(stream.read(HEAD_BYTES))
         stream.seek(max(at - 1, 0))
-        return at if line_end in stream.read(2) else find_tail_offset(stream, at, 1, line_end)
+        around = stream.read(3)
+        if line_end in around[:2]:
+            return at
+        return at + 1 if at and around[1:] == b"\r\n" else find_tail_offset(stream, at, 1, line_end)
 
 
 def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) -> list[int]:

@@ -22,11 +22,15 @@ OffsetToPosition = Callable[[InputFile, int], int | None]
 
 
 class UnreadSegments(NamedTuple):
-    """`new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run."""
+    """`new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
+
+    `cut_files`: the names of the files whose last line was read before it was complete.
+    """
 
     new: list[Segment]
     replaced: list[Segment]
     seen_files: dict[str, Any]
+    cut_files: list[str]
 
 
 def find_unread_segments(
@@ -36,7 +40,7 @@ def find_unread_segments(
     to_position: OffsetToPosition,
 ) -> UnreadSegments:
     """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
-    result = UnreadSegments([], [], {})
+    result = UnreadSegments([], [], {}, [])
     entry_ids = {input_file.id: name for input_file in inputs if (name := _find_seen_entry_id(input_file, seen_files))}
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
     for input_file in inputs:
@@ -51,6 +55,8 @@ def find_unread_segments(
                 continue
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None
+            if input_file.is_plain and (start or 0) < read:
+                result.cut_files.append(input_file.name)
         (result.new if is_new else result.replaced).append(pin_segment(input_file, start, end))
         result.seen_files[input_file.id] = _make_seen_entry(input_file, end)
     return result

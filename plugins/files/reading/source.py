@@ -637,9 +637,14 @@ class FileSource(Source[FileOptionsT]):
             self._plan_schema(request, whole)
             return self._plan_shards(whole, size)
         seen_files = request.source_state
-        new, replaced, self.source_state = find_unread_segments(
+        new, replaced, self.source_state, cut_files = find_unread_segments(
             inputs, seen_files, self._find_complete_end, self._offset_to_position
         )
+        for name in cut_files:
+            self.context.warn(
+                f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
+                "may also have its beginning as a record; remove that record, and set min_age to the longest pause"
+            )
         if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
             raise Permanent(
                 f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; collect the next ones with "

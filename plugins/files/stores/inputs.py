@@ -6,6 +6,7 @@ plain file may grow, so its `version_id` covers the name only.
 """
 
 import bz2
+import collections
 import contextlib
 import difflib
 import errno
@@ -351,6 +352,9 @@ def _choose_members(members: list[Member], options: InputOptions, name: str) -> 
     if link := next((member.name for member in chosen or members if member.offset < 0), None):
         problem = f"{name}: {link} is a link, a sparse file or a device; choose the other members in the option member"
         raise Permanent(problem, code="members")
+    for repeated, count in collections.Counter(member.name for member in chosen or members).most_common(1):
+        if count > 1:
+            raise Permanent(f"{name}: {count} members are named {repeated}; give each its own name", code="members")
     return chosen or members
 
 

@@ -12,7 +12,7 @@ import tarfile
 import threading
 import zlib
 from collections.abc import Callable, Hashable, Iterator
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Self
 
 MAX_CACHED_ARCHIVES = 16
 WINDOW_BYTES = 1 << 24
@@ -48,9 +48,27 @@ def list_tar_members(key: Hashable, open_archive: OpenArchive) -> list[Member]:
     return members
 
 
+class _Header(tarfile.TarInfo):
+    """Limits the extended headers, which tarfile reads into memory whatever their size."""
+
+    @classmethod
+    def frombuf(cls, buf: bytes | bytearray, encoding: str, errors: str) -> Self:
+        header = super().frombuf(buf, encoding, errors)
+        if header.size < 0 or (header.type in b"xXgLK" and header.size > BLOCK_BYTES):
+            raise tarfile.ReadError(f"a header declares {header.size:,} bytes")
+        return header
+
+    @classmethod
+    def fromtarfile(cls, archive: tarfile.TarFile) -> Self:
+        try:
+            return super().fromtarfile(archive)
+        except (RecursionError, ValueError):
+            raise tarfile.ReadError("an extended header is invalid") from None
+
+
 def _scan_archive(stream: IO[bytes]) -> list[Member]:
     members: dict[str, Member] = {}  # as with `tar -x`, the last member of a name counts
-    with tarfile.open(fileobj=stream, mode="r:") as archive:
+    with tarfile.open(fileobj=stream, mode="r:", tarinfo=_Header) as archive:
         for entry in archive:
             name = posixpath.normpath(entry.name)
             if entry.isreg() and not entry.issparse():

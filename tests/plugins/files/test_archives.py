@@ -4,6 +4,8 @@ import gzip
 import random
 import shutil
 import subprocess
+import tarfile
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -76,3 +78,21 @@ def test_zstd_reads_what_is_written(tmp_path: Path) -> None:
             packed.write(data)
         assert not file.closed
     assert run_shell(tmp_path, "zstd -dc x.zst") == data
+
+
+@pytest.mark.parametrize(("size", "count"), [(1 << 32, 1), (0, 2000)])
+async def test_a_hostile_header_is_an_error(tmp_path: Path, size: int, count: int) -> None:
+    header = tarfile.TarInfo("x")
+    header.type, header.size = tarfile.XHDTYPE, size
+    (tmp_path / "x.tgz").write_bytes(gzip.compress(header.tobuf(tarfile.GNU_FORMAT) * count + bytes(1024)))
+    with pytest.raises(Permanent, match=r"header (declares|is invalid)"):
+        await collect_run(CsvSource, CsvOptions(path="x.tgz"), tmp_path)
+
+
+async def test_two_members_of_one_name_in_a_zip_archive_are_an_error(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "x.zip", "w") as archive:
+        archive.writestr("a.csv", "n\n1\n")
+        with pytest.warns(UserWarning, match="Duplicate"):
+            archive.writestr("a.csv", "n\n2\n")
+    with pytest.raises(Permanent, match=r"2 members are named a\.csv"):
+        await collect_run(CsvSource, CsvOptions(path="x.zip"), tmp_path)

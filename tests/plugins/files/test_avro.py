@@ -104,3 +104,15 @@ async def test_a_truncated_file_is_an_error(tmp_path: Path) -> None:
         (tmp_path / "x.avro").write_bytes(data[:size])
         with pytest.raises(Permanent, match="not a valid Avro file"):
             await collect_run(AvroSource, OPTIONS, tmp_path)
+
+
+async def test_a_record_that_is_nested_too_deeply_is_an_error(tmp_path: Path) -> None:
+    fields = {"day": logical("int", "date"), "next": ["null", "Row"]}
+    write_avro(tmp_path, fields, [{"day": 0, "next": {"day": 1, "next": None}}])
+    _, records, _ = await collect_run(AvroSource, OPTIONS, tmp_path)
+    assert records == [{"day": "1970-01-01", "next": {"day": "1970-01-02", "next": None}}]
+    block = io.BytesIO()
+    fastavro.schemaless_writer(block, "bytes", b"\0\2" * 500_000 + b"\0\0")
+    (tmp_path / "x.avro").write_bytes(write_avro(tmp_path, fields, []) + b"\2" + block.getvalue() + b"s" * 16)
+    with pytest.raises(Permanent, match="nested too deeply"):
+        await collect_run(AvroSource, OPTIONS, tmp_path)

@@ -215,8 +215,8 @@ async def test_a_header_of_very_many_columns_is_read_at_once(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("text", "expected", "warning"),
     [
-        ("0.5,a\n0.5,a\n", [{"column_1": "0.5", "column_2": "a"}] * 2, "read as data"),
-        ("\n2024-01-31,a\n", [{"column_1": "2024-01-31", "column_2": "a"}], "read as data"),
+        ("1,name\n5,a\n", [{"1": "5", "name": "a"}], "set header = false"),
+        ("\n2020,2025\n5,6\n", [{"2020": "5", "2025": "6"}], "read as the header"),
         ("2023,2024\n5,6\n", [{"2023": "5", "2024": "6"}], "read as the header"),
         ("land,2023\nNO,6\n", [{"land": "NO", "2023": "6"}], ""),
         ('"x";"x"\n"r1";1;2\n', [{"row_name": "r1", "x": "1", "x_1": "2"}], "one field more"),
@@ -236,3 +236,13 @@ async def test_a_doubtful_header_is_reported(
         assert [batch async for batch in source.collect(CollectContext(request=request, shard=plan))]
     await source.shutdown()
     assert [warning in line for line in warnings] == [True] * bool(warning)
+
+
+async def test_a_file_without_a_header_gets_numbered_columns(tmp_path: Path) -> None:
+    records, _ = await read_csv(tmp_path, b"0.5,a\n0.5,a\n", header=False)
+    assert records == [{"column_1": "0.5", "column_2": "a"}] * 2
+
+
+async def test_one_long_row_does_not_shift_the_columns(tmp_path: Path) -> None:
+    records, rejected = await read_csv(tmp_path, b'"a","b"\n"1","2","3"\n"4","5"\n"6","7"\n')
+    assert (records, len(rejected)) == ([{"a": "4", "b": "5"}, {"a": "6", "b": "7"}], 1)

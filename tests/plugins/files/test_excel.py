@@ -1,9 +1,11 @@
 """Workbooks, as openpyxl writes and reads them, and damaged ones."""
 
+import base64
 import datetime as dt
 import io
 import random
 import zipfile
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +21,17 @@ from tests.plugins.files.typed_copy import copy_to_parquet
 from tests.plugins.sample_data import collect_run, make_request
 
 pytestmark = pytest.mark.slow
+
+EARLY_XLS = """
+eNq7cF7wwcKNUg8Z0IAdAzPDv/+cDGxIYoxAzAnjCDAA5f//BzFhNAcQ/x8FQwpwcgAjko2VYTfvGXZQHILi+yEDE8MGloNAkoHhERDHMBQw+OXnpSrQ
+ETiB3ZDICHKDLZBkZJgDFOFjkAS7SghMJoNJYTC5HqxyD5h0AIv0gklboNoHjFEM5+39tCygqTiCSYkBZCIfmNwO1nMLrNqQQZThBCgV109ghKhlZXAs
+ykzMGWISciw8DEsYgBHqnpqXWgTi8zMsZeBiYKgEAt3cXN2UlAcMIsDIXsLw9b8CA8MXWK4+oDAqTl9xRgag+A9UcXZgZGET5wBidPHJTCwMDA0M/xPA
+maQVWEC/YYakBcc/4BIZArhAZTc4rwug5HVecB7gAZIpDPxgtiA4JwgA9f5Z+fGSb1KAfTxYpAFqGiilqYIsZfjP0AjSAdTMB5dhAKvVApPaYLIJbKo0
+mC0FJkWAyRRIqwWIQhluzWA1LWBZNaA9xmBw2V4dia0BZLe+Dtwh1/rYXhPIXuf+sEpk3XX7hQxKQE+nAPWDYDODDqMO46yZILDTHkYzQkuMu2BSEqP0
+4GASgLr9P7Sq42fYC9QDAoIM8/v+/hdiOA32oR2TEMM2kBZgKcOAErqjYBSMglEwCkbBKBgFo2AUDH7ACG2xg/oMoDY9K7RfwA4d1/kLxP9Gh0mGLQhi
+yAfCEmCn0pUhD0gXMVSSlH7EGFgZYWYxEqkHNl4IAuFA24sYshmSwO7IJjn9Avt1jMj+IVqjAPWyEKn2/yPFnTS2HwCe48ZK
+"""
+"""From xlwt, in the 1904 date system: -400.25 as a date, and 0.5 as a time."""
 
 
 def write_workbook(path: Path, epoch: dt.datetime = CALENDAR_WINDOWS_1900, **sheets: list[Any]) -> Any:
@@ -97,7 +110,7 @@ async def test_an_error_lists_the_sheets(tmp_path: Path, sheet: str, message: st
         await read_sheet(tmp_path, sheet)
 
 
-@pytest.mark.parametrize("fault", ["truncated", "empty", "html", "cut sheet", "zip bomb", "corners"])
+@pytest.mark.parametrize("fault", ["truncated", "empty", "html", "cut sheet", "zip bomb", "corners", "stray"])
 async def test_a_damaged_workbook_is_an_error(tmp_path: Path, fault: str) -> None:
     path = tmp_path / "x.xlsx"
     workbook = write_workbook(path, A=[["n"], [1], [2]])
@@ -108,12 +121,12 @@ async def test_a_damaged_workbook_is_an_error(tmp_path: Path, fault: str) -> Non
             if name.endswith("sheet2.xml"):
                 part = part + b" " * (70 << 20) if fault == "zip bomb" else part[: part.find(b'<row r="3"')]
             new.writestr(name, part)
-    if fault == "corners":
-        workbook["A"]["XFD1048576"] = 1
+    if far := {"corners": "XFD1048576", "stray": "XFD3000"}.get(fault):
+        workbook["A"][far] = 1
         workbook.save(path)
     elif (content := {"truncated": data[:-30], "empty": b"", "html": b"<html>"}.get(fault)) is not None:
         path.write_bytes(content)
-    with pytest.raises(Permanent, match={"zip bomb": "zip bomb", "corners": "far apart"}.get(fault, "cannot be read")):
+    with pytest.raises(Permanent, match="far apart" if far else {"zip bomb": "zip bomb"}.get(fault, "cannot be read")):
         await read_sheet(tmp_path)
 
 
@@ -129,3 +142,9 @@ async def test_an_error_cell_of_libreoffice_keeps_its_text(tmp_path: Path) -> No
         file.writestr("content.xml", f"<office:spreadsheet>{table}</office:spreadsheet>")
     _, records, _ = await collect_run(ExcelSource, ExcelOptions(path="x.ods", header_row=0), tmp_path)
     assert records == [{"column_1": "#DIV/0!"}]
+
+
+async def test_a_negative_date_in_an_xls_file_stays_a_date(tmp_path: Path) -> None:
+    (tmp_path / "x.xls").write_bytes(zlib.decompress(base64.b64decode(EARLY_XLS)))
+    _, records, _ = await collect_run(ExcelSource, ExcelOptions(path="x.xls", header_row=0), tmp_path)
+    assert records == [{"column_1": "1902-11-26T18:00:00", "column_2": "12:00:00"}]

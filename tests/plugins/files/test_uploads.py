@@ -1,6 +1,7 @@
 """Files that are still being uploaded, and the faults of SFTP servers and of Azure."""
 
 import asyncio
+import csv
 import gzip
 import os
 import time
@@ -163,3 +164,19 @@ async def test_azure_takes_a_shared_access_signature(azurite: str) -> None:
     fields["sig"] = sign_for_azure("acct\nrl\nb\nsco\n\n2099-01-01T00:00:00Z\n\n\n2019-02-02\n")
     azure = Azure(account="acct", endpoint=azurite, sas_token=f"?{urlencode(fields)}")
     assert await collect_records(CsvSource, path="az://files/*.csv", azure=azure) == ROWS
+
+
+@pytest.mark.parametrize("size", [0, 2, 3, 7, 8, 9, 11, 13, 14])
+@pytest.mark.parametrize("data", [b"id,town\n1,Ulm\n2,Bonn\n", b"id\r\n1000\r\n2000\r\n3000\r\n"])
+async def test_an_upload_that_continues_after_it_was_read_is_whole_or_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, data: bytes, size: int
+) -> None:
+    monkeypatch.setattr("plugins.files.reading.lines.SETTLE_SECONDS", -1.0)
+    inbox, records = Inbox(tmp_path, path="*.csv", min_age=0), []
+    for content in (data[:size], data):
+        (tmp_path / "a.csv").write_bytes(content)
+        records += await inbox.run()
+    expected = list(csv.DictReader(data.decode().splitlines()))
+    assert [record for record in records if record in expected] == expected
+    assert records == expected or "before it was complete" in inbox.warnings[0]
+    assert len(records) <= len(expected) + (size > data.index(b"\n"))

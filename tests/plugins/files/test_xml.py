@@ -84,6 +84,7 @@ async def test_types_are_inferred(tmp_path: Path) -> None:
         ("<!DOCTYPE r [<!ENTITY % p SYSTEM 'file://SECRET'>%p;]><r><a>&s;</a></r>", "external entities"),
         ("<!DOCTYPE r SYSTEM 'file://SECRET'><r><a>&s;</a></r>", "external entities"),
         ("<!DOCTYPE r SYSTEM 'file://SECRET'><r><a b='&s;'/></r>", "external entities"),
+        ("<!DOCTYPE r [<!ENTITY e '<a>1</a>'>]><r>&e;&e;</r>", "entity e contains elements"),
         ("<r><a>1</a><a>2</a>", "not valid XML"),
         ("", "not valid XML"),
         ("<html><p>Sign in</p></html>", "a web page"),
@@ -100,3 +101,17 @@ async def test_errors_name_the_problem(tmp_path: Path, text: str, message: str) 
 async def test_a_wrong_record_element_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(Permanent, match=r"no element 'b'.*/r/a"):
         await read_xml(tmp_path, "<r><a>1</a></r>", records="b")
+
+
+async def test_text_between_the_records_is_reported(tmp_path: Path) -> None:
+    assert await read_xml(tmp_path, "<r> <a>1</a>x<a>2</a> <a>3</a>y</r>") == [{"a": "1"}, {"a": "2"}, {"a": "3"}]
+    drops = await collect_drops(XmlSource, XmlOptions(path="x.xml"), tmp_path)
+    assert sum(drop.count for drop in drops) == 2
+
+
+@pytest.mark.parametrize(("default", "expected"), [("'EUR'", True), ("#IMPLIED", False)])
+def test_defaults_of_attributes_are_noticed(default: str, expected: bool) -> None:
+    from lxml import etree
+
+    root = etree.fromstring(f"<!DOCTYPE r [<!ATTLIST a unit CDATA {default}>]><r><a n='1'/></r>")
+    assert xml.has_attribute_defaults(root) is expected
