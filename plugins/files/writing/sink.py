@@ -52,6 +52,7 @@ from collect_node.plugin.options import OptionProblem, PluginUsage, about, repor
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
+from plugins.files.stores.compression import SUFFIXES as CODEC_SUFFIXES
 from plugins.files.stores.sftp import Sftp
 from plugins.files.stores.store import FolderStore, NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
@@ -200,6 +201,8 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         await super().initialize(context)
         self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
+        if self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
+            context.warn(f"{self._path} is a folder, not a compressed file; only `collect copy` writes such a file")
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._keeps_layout = context.legacy and not self.options.compact

@@ -409,3 +409,11 @@ async def test_a_commit_by_an_older_version_has_no_highest_value(tmp_path: Path)
         assert await again.open(SinkContext(task="t", run=R1, shard="0")) == Checkpoint(end, end, high)
         await again.shutdown()
     await sink.shutdown()
+
+
+async def test_a_path_like_a_compressed_file_gets_a_warning(tmp_path: Path) -> None:
+    sink, warnings = CsvSink(), list[str]()
+    context = make_context(CsvSink.Options(path="out.csv.zst"), roots=FolderRoots(tmp_path))
+    await sink.initialize(replace(context, warn=warnings.append))
+    await sink.shutdown()
+    assert "is a folder, not a compressed file" in warnings[0]
