@@ -420,7 +420,8 @@ class MaxValue(NamedTuple):
         """Return the maximum including these values. Values in no domain are ignored."""
         best, text, texts, others = self
         top = to_sort_key(best)
-        for given in dict.fromkeys(value for value in values if isinstance(value, _SCALAR_TYPES + _FORMATTED_TYPES)):
+        kinds = _SCALAR_TYPES + _FORMATTED_TYPES  # without booleans: as a key, False would hide a later 0
+        for given in dict.fromkeys(value for value in values if isinstance(value, kinds) and type(value) is not bool):
             value = to_json_value(given)
             key = to_sort_key(value)
             if key is None:

@@ -4,7 +4,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from collect_node.plugin import ordering
@@ -100,6 +100,7 @@ def test_canonical_keeps_the_value_and_is_idempotent(value: object) -> None:
 
 
 @given(st.lists(VALUES, max_size=8))
+@example([0, False])
 def test_highest_does_not_depend_on_the_order(values: list[object]) -> None:
     best: object = None
     for value in values:
