@@ -78,7 +78,7 @@ def list_paths(options: SqlAlchemyOptions) -> list[str]:
     return [path] if path and not options.parts.hostname and not path.startswith(("/", "../")) else []
 
 
-class Connection:
+class DriverConnection:
     """The connection of one plugin. It opens on first use. All calls of the driver run in one thread, in order."""
 
     def __init__(self, context: PluginContext) -> None:

@@ -25,7 +25,7 @@ from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, report_ignored
 from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
-from plugins.sqlalchemy.connection import INTERNAL_PREFIX, Connection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -84,7 +84,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._db = Connection(context)
+        self._db = DriverConnection(context)
         self._writer: Writer | None = None
         self._records = self._bytes = 0
 
@@ -100,6 +100,8 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
     async def open(self, context: SinkContext) -> Checkpoint:
         if context.mode == "upsert" and not (context.key or context.changes):
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+        if context.mode == "upsert" and context.version_field:
+            self.context.warn("replayed records replace the stored rows even if these are newer; run `collect diff`")
         self._checkpoint = await self._run(lambda writer: writer.open_shard(context))
         return self._checkpoint
 

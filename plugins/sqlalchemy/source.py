@@ -15,7 +15,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.sqlalchemy.connection import Connection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -41,7 +41,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._db = Connection(context)
+        self._db = DriverConnection(context)
 
     @staticmethod
     def has_streams(options: SqlAlchemySourceOptions) -> bool:

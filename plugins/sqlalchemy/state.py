@@ -1,7 +1,7 @@
 """Stores positions and staged rows in the destination database, and lets one writer of a table work at a time.
 
 `_collect_positions` has one row for each value of the option `table`. Each transaction of the sink first updates this
-row, which locks it, and then reads the `State` in it. So positions and records are committed together, and a writer
+row, which locks it, and then reads the state in it. So positions and records are committed together, and a writer
 that wakes up late sees that its position has moved.
 
 Rows that must stay hidden wait in `_collect_chunks`, as compressed chunks of text. They need no table of their own, so
@@ -41,7 +41,7 @@ class Staged(msgspec.Struct):
     chunks: dict[str, list[int]] = {}
 
 
-class Shard(msgspec.Struct):
+class StoredShard(msgspec.Struct):
     """`checkpoint`: the position and the highest cursor value, as JSON."""
 
     checkpoint: str = "[null,null]"
@@ -59,12 +59,12 @@ class Shard(msgspec.Struct):
         self.checkpoint = to_json([position, max_cursor]).decode()
 
 
-class Run(msgspec.Struct):
+class StoredRun(msgspec.Struct):
     """`staged`: by the name of the table. `is_staged`: its rows stay hidden until it is published."""
 
     generation: int
     is_staged: bool = True
-    shards: dict[str, Shard] = {}
+    shards: dict[str, StoredShard] = {}
     staged: dict[str, Staged] = {}
 
 
@@ -73,7 +73,7 @@ class Task(msgspec.Struct):
 
     identity: str = ""
     published: tuple[int, str] | None = None
-    runs: dict[str, Run] = {}
+    runs: dict[str, StoredRun] = {}
     min_rows: dict[str, int] = {}
     loads: dict[str, tuple[str, Staged]] = {}
 
@@ -92,7 +92,7 @@ class TableState(msgspec.Struct):
     saved: list[int] = []
 
 
-class State(msgspec.Struct):
+class TargetState(msgspec.Struct):
     tasks: dict[str, Task] = {}
     tables: dict[str, TableState] = {}
     last_chunk: int = 0
@@ -130,7 +130,7 @@ def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
     return positions, chunks
 
 
-class StateStore:
+class TargetStore:
     """The state and the chunks for one value of the option `table`."""
 
     def __init__(self, db: sa.Connection, schema: str | None, table: str) -> None:
@@ -140,14 +140,14 @@ class StateStore:
         self._is_own = self._positions.c.target == self.target
         self._is_ready = False
 
-    def read_state(self) -> State:
+    def read_state(self) -> TargetState:
         """Read the state without creating or locking anything."""
         if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
-            return State()
+            return TargetState()
         content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
-        return State() if content is None else msgspec.json.decode(content, type=State)
+        return TargetState() if content is None else msgspec.json.decode(content, type=TargetState)
 
-    def change_state(self, change: Callable[[State], T]) -> T:
+    def change_state(self, change: Callable[[TargetState], T]) -> T:
         """Call a function in a transaction that holds the lock. Chunks that the state no longer names are deleted."""
         while True:
             self._lock_state()
@@ -183,7 +183,7 @@ class StateStore:
     def _select_chunk(self, number: int) -> sa.ColumnElement[bool]:
         return (self._chunks.c.target == self.target) & (self._chunks.c.chunk == number)
 
-    def add_chunk(self, state: State, chunk: Chunk) -> int:
+    def add_chunk(self, state: TargetState, chunk: Chunk) -> int:
         state.last_chunk += 1
         content = zlib.compress(msgspec.json.encode(chunk), 1)
         self.db.execute(self._chunks.insert().values(target=self.target, chunk=state.last_chunk, content=content))

@@ -19,7 +19,7 @@ from collect_node.plugin.values import build_converter
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX
 from plugins.sqlalchemy.reading import describe_table, reflect_table, select_records, split_records
-from plugins.sqlalchemy.state import Chunk, CommitFirst, State, StateStore, TableState
+from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
 
 _MAX_PARAMETERS = 200
 """Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""
@@ -61,10 +61,10 @@ def build_chunk(fields: Sequence[Field], columns: Iterable[Iterable[Any]]) -> Ch
     return Chunk([*fields], [*zip(*texts, strict=True)])
 
 
-class Destination:
+class DestinationTable:
     """One table, as a transaction sees it. `schema` has its columns, with the types of the values in them."""
 
-    def __init__(self, store: StateStore, context: PluginContext, state: State, name: str) -> None:
+    def __init__(self, store: TargetStore, context: PluginContext, state: TargetState, name: str) -> None:
         self._store, self._db, self._context, self._state, self.name = store, store.db, context, state, name
         self.own = state.tables.setdefault(name.lower(), TableState())
         self.table = reflect_table(store.db, store.schema, name)
@@ -207,7 +207,7 @@ class Destination:
             values, own = [*map(build_loader(field.type), texts)], wanted[field.name.lower()]
             convert: Callable[[Any], Any] | None = None if own == field.type else build_converter(own)
             try:
-                loaded[field.name.lower()] = [at if at is None else convert(at) for at in values] if convert else values
+                loaded[field.name.lower()] = [at if at is None or convert is None else convert(at) for at in values]
             except ValueError as error:
                 problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own} ({error})"
                 remedy = f"name its type in the sink's `types`, and run `{self._context.refresh_command}`"
@@ -230,11 +230,11 @@ class Destination:
             }
         names = [f"collect_key_{n}" for n in range(len(key))]
         where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
-        found = [(dict(zip(names, at, strict=True)), row) for at, row in last.items() if at in stored]
-        if gone := [values for values, row in found if row is None]:
+        existing = [(dict(zip(names, at, strict=True)), row) for at, row in last.items() if at in stored]
+        if gone := [values for values, row in existing if row is None]:
             self._db.execute(table.delete().where(*where), gone)
         others = [name for name in rows[0] if name not in {column.key for column in key}]
-        changed = [values | {name: row[name] for name in others} for values, row in found if row is not None]
+        changed = [values | {name: row[name] for name in others} for values, row in existing if row is not None]
         if changed and others:
             self._db.execute(table.update().where(*where), changed)
         return [row for at, row in last.items() if row is not None and at not in stored], len(gone)

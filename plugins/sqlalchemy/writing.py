@@ -39,8 +39,8 @@ from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication, rank_run
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import select_records, split_records
-from plugins.sqlalchemy.state import Chunk, Run, Shard, Staged, State, StateStore, Task
-from plugins.sqlalchemy.tables import Destination, build_chunk, merge_fields
+from plugins.sqlalchemy.state import Chunk, Staged, StoredRun, StoredShard, TargetState, TargetStore, Task
+from plugins.sqlalchemy.tables import DestinationTable, build_chunk, merge_fields
 
 
 class _Write(NamedTuple):
@@ -58,13 +58,13 @@ class Writer:
 
     def __init__(self, db: sa.Connection, context: PluginContext) -> None:
         self._context, self._options, self._system = context, context.options, columns.get_system(db.dialect)
-        self._store = StateStore(db, self._options.schema, self._options.table)
+        self._store = TargetStore(db, self._options.schema, self._options.table)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
 
-    def open_table(self, state: State | None = None, name: str = "") -> Destination:
+    def open_table(self, state: TargetState | None = None, name: str = "") -> DestinationTable:
         state = state or self._store.read_state()
-        return Destination(self._store, self._context, state, name or self._options.table)
+        return DestinationTable(self._store, self._context, state, name or self._options.table)
 
     def name_table(self, stream: str) -> str:
         return str(self._options.table.replace("{stream}", stream))
@@ -76,10 +76,10 @@ class Writer:
         self._writes, self._evolutions = [], {}
         task = self._store.read_state().get_task(shard.task)
         self._starts_over = not shard.changes and _is_new_generation(task, shard.generation)
-        stored = self._get_run(task).shards.get(shard.shard, Shard())
+        stored = self._get_run(task).shards.get(shard.shard, StoredShard())
         return Checkpoint(stored.position, stored.records, stored.max_cursor)
 
-    def _get_run(self, task: Task) -> Run:
+    def _get_run(self, task: Task) -> StoredRun:
         """Return the run of the shard, and add it if it is new. Raises Permanent if it has come too late."""
         shard = self._shard
         if shard.run not in task.runs:
@@ -89,7 +89,7 @@ class Writer:
                     raise _build_superseded_error(shard.run, other[1])
             waits = shard.mode != "upsert" or self._starts_over or bool(shard.replaces and self._options.on_delete)
             task.runs = {} if shard.changes else task.runs  # such a run may never be published
-            task.runs[shard.run] = Run(shard.generation, is_staged=waits and not shard.changes)
+            task.runs[shard.run] = StoredRun(shard.generation, is_staged=waits and not shard.changes)
         return task.runs[shard.run]
 
     def add_batch(self, batch: Batch) -> None:
@@ -103,7 +103,8 @@ class Writer:
 
     def convert_batch(self, batch: Batch) -> _Write:
         step, name = (batch.change if self._is_mirror else None) or ChangeStep(), self.name_table(batch.stream)
-        key = (batch.schema.key if self._is_mirror else self._shard.key) if self._shard.mode == "upsert" else ()
+        key = self._shard.key if self._shard.mode == "upsert" else ()
+        key = batch.schema.key if self._is_mirror else key
         if self._is_mirror and not key:
             raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
         evolution, foreign = self._get_evolution(name, step.load)
@@ -188,15 +189,17 @@ class Writer:
                 size = len((columns.dump_value(value, column.type) or "").encode("utf-16-le")) // 2
                 if size > limit and column.name not in foreign:
                     reasons[at] = f"{name}: a field of the key may have at most {limit} characters"
-        for name, found in values.items():
+        for name, converted in values.items():
             column = evolution.get_column(name)
             if column.name in foreign and column.type.kind in ("time", "datetime", "timestamp"):
                 step = columns.find_resolution(column)
-                finer = (at for at, value in enumerate(found) if value and not columns.is_multiple(value, step))
+                finer = (at for at, value in enumerate(converted) if value and not columns.is_multiple(value, step))
                 reasons |= dict.fromkeys(finer, f"{name}: its column holds only multiples of {step} microseconds")
             if column.name in foreign and not column.nullable:
-                reasons |= {at: f"{name}: its column is NOT NULL" for at, value in enumerate(found) if value is None}
-            if self._system == "oracle" and (empty := found.count("") + found.count(b"")):
+                reasons |= {
+                    at: f"{name}: its column is NOT NULL" for at, value in enumerate(converted) if value is None
+                }
+            if self._system == "oracle" and (empty := converted.count("") + converted.count(b"")):
                 self._context.count_changed_values(name, "an empty value was stored as null", empty)
         return reasons
 
@@ -204,10 +207,10 @@ class Writer:
         writes, self._writes = self._writes, []
         self._store.change_state(functools.partial(self._commit_writes, writes, expected, to))
 
-    def _commit_writes(self, writes: list[_Write], expected: Position, to: Checkpoint, state: State) -> None:
+    def _commit_writes(self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState) -> None:
         task = state.get_task(self._shard.task)
         run = self._get_run(task)
-        shard = run.shards.setdefault(self._shard.shard, Shard())
+        shard = run.shards.setdefault(self._shard.shard, StoredShard())
         if not is_same_position(shard.position, expected):
             raise PositionMoved(shard.position)
         tables = {} if run.is_staged else self._prepare_tables(state, writes)
@@ -235,7 +238,7 @@ class Writer:
         if self._shard.consumed:
             task.min_rows = {}
 
-    def _prepare_tables(self, state: State, writes: list[_Write]) -> dict[str, Destination]:
+    def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
         """Do all DDL before any row is written, because each change ends the transaction."""
         visible = [write for write in writes if write.step.action == "swap" or not write.step.load]
         tables = {name: self.open_table(state, name) for name in {write.table for write in visible}}
@@ -256,7 +259,7 @@ class Writer:
             raise Permanent(f"the rows that were loaded for {table!r} are gone; {remedy}", code="sink-behind")
         return task.loads[table][1]
 
-    def _swap_load(self, state: State, table: Destination, load: str) -> None:
+    def _swap_load(self, state: TargetState, table: DestinationTable, load: str) -> None:
         task = state.get_task(self._shard.task)
         staged = self._get_load(task, table.name, load)
         self._write_rows(state, self._shard.task, table, None, ())
@@ -265,7 +268,7 @@ class Writer:
         del task.loads[table.name]
 
     def _write_rows(
-        self, state: State, task: str, table: Destination, chunks: Iterable[Chunk] | None, key: Sequence[str]
+        self, state: TargetState, task: str, table: DestinationTable, chunks: Iterable[Chunk] | None, key: Sequence[str]
     ) -> None:
         """Write chunks, and record whose rows the table has. None: delete all rows."""
         min_rows = state.get_task(task).min_rows
@@ -277,7 +280,7 @@ class Writer:
         if table.table is not None:
             min_rows[table.name] = max(0, min_rows.get(table.name, 0) + table.write_chunks(chunks or (), key))
 
-    def _require_ownership(self, table: Destination, task: str) -> None:
+    def _require_ownership(self, table: DestinationTable, task: str) -> None:
         if table.is_foreign(task):
             problem = f"table {table.name!r} has rows that this task has not written, so it is not replaced"
             raise Permanent(f"{problem}; empty or drop it, or name another table", code="sink-foreign")
@@ -287,9 +290,9 @@ class Writer:
     def publish_run(self, run: RunSummary) -> None:
         self._store.change_state(functools.partial(self._publish_run, run))
 
-    def _publish_run(self, run: RunSummary, state: State) -> None:
+    def _publish_run(self, run: RunSummary, state: TargetState) -> None:
         task = state.get_task(run.task)
-        own = task.runs.get(run.run, Run(run.generation))
+        own = task.runs.get(run.run, StoredRun(run.generation))
         is_keyed = bool(run.key) or not own.is_staged or any(staged.key for staged in own.staged.values())
         replaces = run.replaces and (not is_keyed or bool(self._options.on_delete))
         publication = decide_publication(replace(run, replaces=replaces), task.published)
@@ -336,14 +339,14 @@ class Writer:
     def take_over(self, task: str) -> None:
         """Let the stored rows count as a run that is older than any other."""
 
-        def change_owner(state: State) -> None:
+        def change_owner(state: TargetState) -> None:
             self.open_table(state).own.owner, own = task, state.get_task(task)
             own.published = own.published or (0, "0")
 
         self._store.change_state(change_owner)
 
     def discard_unpublished(self, task: str) -> None:
-        def discard_runs(state: State) -> None:
+        def discard_runs(state: TargetState) -> None:
             own = state.get_task(task)
             own.runs = {name: run for name, run in own.runs.items() if not any(at.chunks for at in run.staged.values())}
 
@@ -351,15 +354,15 @@ class Writer:
             self._store.change_state(discard_runs)
 
     def verify_published(self, task: str, *, accept: bool) -> str:
-        def list_losses(state: State) -> list[str]:
+        def list_losses(state: TargetState) -> list[str]:
             losses, min_rows = [], state.get_task(task).min_rows
             for name, expected in min_rows.items():
                 table = self.open_table(state, name)
                 if not table.own.step and (rows := table.count_rows(MAX_VERIFIED_ROWS)) < min(
                     expected, MAX_VERIFIED_ROWS
                 ):
-                    found = "does not exist" if table.table is None else f"has {rows} rows instead of {expected}"
-                    losses.append(f"table {name!r} {found}")
+                    loss = "does not exist" if table.table is None else f"has {rows} rows instead of {expected}"
+                    losses.append(f"table {name!r} {loss}")
                     min_rows[name] = rows if accept else expected
             return losses
 
@@ -367,8 +370,11 @@ class Writer:
         return "" if accept else "; ".join(losses)
 
     def verify_shards(self, context: SinkContext, shards: Sequence[str], *, discard: bool) -> Mapping[str, Position]:
-        def list_positions(state: State) -> Mapping[str, Position]:
-            run, stored = state.get_task(context.task).runs.get(context.run, Run(0)), self._store.list_stored_chunks()
+        def list_positions(state: TargetState) -> Mapping[str, Position]:
+            run, stored = (
+                state.get_task(context.task).runs.get(context.run, StoredRun(0)),
+                self._store.list_stored_chunks(),
+            )
             lost = {key for at in run.staged.values() for key in shards if not stored >= {*at.chunks.get(key, ())}}
             for key in lost if discard else ():
                 run.shards.pop(key, None)

@@ -178,7 +178,7 @@ async def test_columns_are_added_and_widened(db: Database, crash: str, monkeypat
     await db.load([{"id": 1, "Order": 1}])
     await db.load([{"id": 2, "Order": 2, "a b%": "x"}])
     if crash:
-        original = getattr(tables.Destination, crash)
+        original = getattr(tables.DestinationTable, crash)
 
         def die_afterwards(*arguments: Any, **named: Any) -> None:
             original(*arguments, **named)
@@ -186,7 +186,7 @@ async def test_columns_are_added_and_widened(db: Database, crash: str, monkeypat
                 raise InterruptedError
 
         with monkeypatch.context() as patch, pytest.raises(InterruptedError):  # noqa: PT012
-            patch.setattr(tables.Destination, crash, die_afterwards)
+            patch.setattr(tables.DestinationTable, crash, die_afterwards)
             await db.load([{"id": 3, "Order": 0.5}])
     await db.load([{"id": 3, "Order": 0.5}])
     assert [tuple(row.values()) for row in db.read_table()] == [(1, 1, None), (2, 2, "x"), (3, 0.5, None)]
