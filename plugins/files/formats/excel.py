@@ -10,7 +10,7 @@ import contextlib
 import datetime as dt
 import functools
 import itertools
-import pickle
+import json
 import subprocess
 import sys
 import tempfile
@@ -110,7 +110,7 @@ def read_messages(output: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
     """Yield the messages of `excel_process`. Several readers can share the file. Raises Permanent."""
     offset, end = 0, output.seek(0, 2)
     while output.seek(offset) < end:
-        kind, content = pickle.load(output)  # noqa: S301 -- our own process wrote it
+        kind, content = json.loads(output.readline(), object_hook=excel_process.decode_temporal)
         if kind == "error":
             raise _build_workbook_error(name, content)
         offset = output.tell()

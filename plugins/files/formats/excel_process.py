@@ -4,7 +4,7 @@ calamine holds a sheet as a dense table, and aborts its process if memory runs o
 corner of a sheet is enough for that. So it runs in a process of its own, with a memory limit.
 
 Standard input has the workbook. The arguments are "names" or "rows", and the name or pattern of the sheets. Standard
-output gets pickled pairs: ("sheet", name), then ("rows", rows from row 1 on); ("warning", text) and ("error", text).
+output gets JSON Lines: ["sheet", name], then ["rows", rows from row 1 on]; ["warning", text] and ["error", text].
 
 calamine's Python interface returns an error cell as an empty one, and a date before the epoch as a time of day. The
 functions `_repair_*` rewrite such cells before it sees them.
@@ -15,8 +15,8 @@ import datetime as dt
 import fnmatch
 import io
 import itertools
+import json
 import os
-import pickle
 import re
 import resource
 import sys
@@ -35,6 +35,12 @@ NO_RESULT = "\ufdd0"
 """Replaces the missing result of a formula. It is a noncharacter, so no text contains it."""
 TOO_LARGE = "it needs too much memory; delete cells that are very far apart from the table, or save the sheet as CSV"
 
+_TEMPORAL_PARSERS: dict[str, Callable[[Any], Any]] = {
+    "date": dt.date.fromisoformat,
+    "datetime": dt.datetime.fromisoformat,
+    "time": dt.time.fromisoformat,
+    "timedelta": lambda count: dt.timedelta(microseconds=count),
+}
 _ERROR_TEXTS = {0: "#NULL!", 7: "#DIV/0!", 15: "#VALUE!", 23: "#REF!", 29: "#NAME?", 36: "#NUM!", 42: "#N/A"}
 _XLSX_ERROR = re.compile(rb"""(<(?:\w+:)?c\s[^<>]*?\bt=["'])e(?=["'])""")
 _XLSX_NO_RESULT = re.compile(
@@ -167,6 +173,22 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
             yield from (("rows", rows[at : at + step]) for at in range(0, len(rows), step))
 
 
+def _encode_temporal(cell: dt.date | dt.time | dt.timedelta) -> dict[str, Any]:
+    return {
+        type(cell).__name__: cell // dt.timedelta.resolution if isinstance(cell, dt.timedelta) else cell.isoformat()
+    }
+
+
+def decode_temporal(cell: dict[str, Any]) -> Any:
+    """Return the date, time or duration that an object in a message stands for."""
+    ((kind, value),) = cell.items()
+    return _TEMPORAL_PARSERS[kind](value)
+
+
+def _write_message(kind: str, content: Any) -> None:
+    sys.stdout.write(json.dumps((kind, content), default=_encode_temporal) + "\n")
+
+
 def main() -> None:
     memory = min(MIN_MEMORY_BYTES + MEMORY_RATIO * os.fstat(0).st_size, MAX_MEMORY_BYTES)
     for limit, value in ((resource.RLIMIT_AS, memory), (resource.RLIMIT_CORE, 0)):
@@ -174,10 +196,10 @@ def main() -> None:
             resource.setrlimit(limit, (value, value))
     try:
         for message in read_workbook(sys.stdin.buffer.read(), sys.argv[2], with_rows=sys.argv[1] == "rows"):
-            pickle.dump(message, sys.stdout.buffer)
+            _write_message(*message)
     except BaseException as error:  # noqa: BLE001 -- a panic in Rust is not an Exception
         is_large = isinstance(error, MemoryError) or "limit exceeded" in str(error)
-        pickle.dump(("error", TOO_LARGE if is_large else str(error)[:200]), sys.stdout.buffer)
+        _write_message("error", TOO_LARGE if is_large else str(error)[:200])
 
 
 if __name__ == "__main__":
