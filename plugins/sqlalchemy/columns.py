@@ -115,12 +115,13 @@ def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str
         kind = kind if is_exact and kind in known else ""
     if kind == "binary" and field.name.lower() in map(str.lower, key):
         kind = ""
+    declare = dialect.type_compiler_instance.process
     if kind != "text" and (kind in known or kind in _PORTABLE_TYPES):
-        return known.get(kind) or str(_PORTABLE_TYPES[kind].compile(dialect))
+        return known.get(kind) or declare(_PORTABLE_TYPES[kind])
     if length := limit_text(field, key):
         length *= 2 if own.kind == "text" and field.name not in key else 1  # UTF-16
-        return known["varchar"].format(length) if known else str(sa.Unicode(length).compile(dialect))
-    return known.get("text") or str(sa.UnicodeText().compile(dialect))
+        return known["varchar"].format(length) if known else declare(sa.Unicode(length))
+    return known.get("text") or declare(sa.UnicodeText())
 
 
 def limit_text(field: Field, key: Sequence[str]) -> int | None:
