@@ -271,6 +271,9 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
             )
         case errors.ConfigurationError() if "password is required" in text:
             return Permanent(f"{server}: the user {user} needs a password", code="credentials")
+        case errors.ConfigurationError() if "Sessions are not supported" in text:
+            # The driver says this of a connection that was made while the server was starting.
+            return Retryable(f"{server} has no sessions yet, so it may still be starting", code="unreachable")
         case errors.ConfigurationError():
             return Permanent(f"url: {text}", code="options")
         case errors.NetworkTimeout():

@@ -16,6 +16,7 @@ import pytest
 from bson import Binary, Code, Decimal128, Int64, MinKey, ObjectId, Regex, Timestamp
 from bson.datetime_ms import DatetimeMS
 from pymongo import MongoClient
+from pymongo.errors import ConfigurationError
 
 from collect_node.plugin import (
     Batch,
@@ -36,6 +37,7 @@ from collect_node.plugin import (
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
+from plugins.mongodb.connection import translate_mongo_errors
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import decode_documents, from_position, to_position
@@ -453,3 +455,9 @@ async def test_a_single_server_has_no_changes(tmp_path: Path) -> None:
             client.shop.rows.insert_one({"_id": 0})
         with pytest.raises(Permanent, match="which has no change streams; make it a replica set of one"):
             await read_changes(f"{url}/shop")
+
+
+def test_a_server_that_is_starting_is_tried_again() -> None:
+    options = MongoSource.Options(url="mongodb://127.0.0.1/shop", collection="orders")
+    with pytest.raises(Retryable, match="may still be starting"), translate_mongo_errors(options):
+        raise ConfigurationError("Sessions are not supported by this MongoDB deployment")
