@@ -46,7 +46,8 @@ async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
     url = f"{mongodb}/{mysql.name}?directConnection=true"
     documents = {"plugin": "mongodb", "url": url, "collection": "flights", "key": ["id"]}
     async with _run_mesh(tmp_path) as mesh:
-        await _run_with_kill(mesh, {"source": table, "sink": parquet})
+        sharded = {**table, "snapshot": "off"}  # a snapshot has one shard, which may report no records before its end
+        await _run_with_kill(mesh, {"source": sharded, "sink": parquet})
         slowly = {"limits": {"rate": 40, "concurrency": 3}}  # or the day may be done before the kill
         await _run_with_kill(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY, **slowly})
     with bucket.open_store("out").open_file("flights.parquet") as data:
