@@ -2,7 +2,8 @@
 
 The first reading of both sides yields candidates. A candidate is dropped as soon as a later reading finds it equal. It
 counts only if it differs in the same way before and after the task has caught up, and in all readings between. Several
-readings are needed, because a value that changes back and forth may look the same twice.
+readings are needed, because a value that changes back and forth may look the same twice. Several catch-ups are needed,
+because the copy changes only when the task commits, and may hold a value that the source had between two readings.
 
 A row that keeps changing in the source is never the same on both sides. It counts if a column differs in every reading,
 and has stayed the same on one side: then the copy does not follow it. Otherwise the row is reported as unsettled.
@@ -29,10 +30,11 @@ from plugins.diff.results import ComparisonResult, RowDifference
 MAX_SOUGHT_KEYS = 5000
 """More candidates are checked by reading their whole shard again."""
 MAX_SAMPLED_KEYS, SAMPLES, SAMPLE_SECONDS = 1000, 10, 0.1
-"""Up to this many candidates are read so often, with this pause. A row that flips at random then passes all readings
-once in a million comparisons."""
+"""Up to this many candidates are read so often around each catch-up, with this pause."""
+CATCH_UPS = 3
+"""How many catch-ups a candidate must outlast unchanged, if it can be read cheaply."""
 ROUNDS = 3
-"""How often the task may catch up before a row counts as unsettled."""
+"""How often a candidate that has changed is watched again, before it counts as unsettled."""
 REPAIRED_KEYS = 5000
 """The rows of one atomic repair."""
 
@@ -165,11 +167,12 @@ class RowChecker:
             candidate.has_changed = False
         while pending:
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
-            needed = SAMPLES if is_cheap else 1 + 3 * is_busy
-            if samples >= needed:
+            repeats = rows.plugins.captures_changes and not all(at.has_changed for at in pending.values())
+            if samples >= (SAMPLES * (CATCH_UPS if repeats else 1) if is_cheap else 1 + 3 * is_busy):
                 return
-            if rows.plugins.captures_changes and samples >= needed // 2 * is_cheap:
-                await self._subject.catch_up(began)
+            if rows.plugins.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
+                is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
+                await self._subject.catch_up(time.time() if is_live else began)
             await asyncio.sleep(SAMPLE_SECONDS)
             is_busy, samples = await self._sample_candidates(pending) or is_busy, samples + 1
 

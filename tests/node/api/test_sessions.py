@@ -42,7 +42,7 @@ async def test_a_session_needs_the_cookie_and_the_key(node: RunningNode) -> None
         assert await fetch_status(http, key) == 200
         assert await fetch_status(http, {}) == 401
         assert await fetch_status(http, {}, "POST", "/v1/tasks:cancel?all=true") == 401
-        assert await fetch_status(http, {HEADER: "x" + key[HEADER][1:]}) == 401
+        assert await fetch_status(http, {HEADER: ("y" if key[HEADER][0] == "x" else "x") + key[HEADER][1:]}) == 401
         assert await fetch_status(http, {HEADER: "\udcff"}) == 401
         assert await fetch_status(stranger, key) == 401
 
