@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.files import detect_member_format
-from node.cli.failures import UsageError, format_json
+from node.cli.failures import UsageError
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
 from node.cli.session import parse_value
@@ -339,27 +339,3 @@ def _find_texts(table: Table) -> Iterator[tuple[Table, str]]:
             yield from _find_texts(value)
         elif isinstance(value, str) and value:
             yield table, key
-
-
-def format_task_file(task: Table) -> str:
-    """Write a task as TOML."""
-    lines = [f"{_format_key(key)} = {_format_value(value)}" for key, value in task.items() if type(value) is not dict]
-    for name, table in task.items():
-        if type(table) is dict:
-            lines += ["", f"[{_format_key(name)}]"]
-            lines += [f"{_format_key(key)} = {_format_value(value)}" for key, value in table.items()]
-    return "\n".join(lines) + "\n"
-
-
-def _format_key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _format_value(key)
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{_format_key(key)} = {_format_value(item)}" for key, item in value.items()) + " }"
-    if isinstance(value, list):
-        return f"[{', '.join(map(_format_value, value))}]"
-    if value is None:
-        raise UsageError("--save: a task file cannot hold the value null; leave that --set out")
-    return format_json(value).replace("\x7f", "\\u007f")

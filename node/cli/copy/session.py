@@ -27,7 +27,6 @@ from node.cli.copy.arguments import (
     DraftTask,
     apply_setting,
     build_task,
-    format_task_file,
     resolve_address,
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
@@ -40,6 +39,7 @@ from node.execution.spawning import start_spare_worker
 from node.files import CannotStart
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
+from node.spec.toml import format_task_file
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
 
@@ -223,7 +223,10 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     prepare_jobs(draft, registry, Path())
     roots = relate_paths(draft)
     steps = list_mesh_steps(draft, roots, file)
-    text = format_task_file(draft.table)
+    try:
+        text = format_task_file(draft.table)
+    except ValueError as error:
+        raise UsageError(f"--save: {error}; leave that --set out") from None
     try:
         if file.exists() and file.read_bytes() != text.encode():
             _confirm_replacement(f"{file} exists. Replace it?", yes=yes)

@@ -23,6 +23,7 @@ from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.submit import TaskCreator, TaskSubmits
+from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.source_slots import SourceReleases
 
@@ -55,6 +56,7 @@ class TaskService(Service):
             self.lists,
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
+            TaskTexts(),
             TaskControls(replicas, self.submits, self.lists, releases),
             releases,
             TaskDiffs(replicas, store, host.registry),

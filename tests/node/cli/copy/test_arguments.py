@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from node.cli.app import run_command
-from node.cli.copy.arguments import format_task_file
 from node.spec.addresses import InvalidAddress, build_sink, build_source
+from node.spec.toml import format_task_file
 from tests.docs.blocks import DOCS, read_commands
 
 
