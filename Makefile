@@ -55,7 +55,7 @@ $(SERVERS)/bin/weed:
 servers: $(SERVERS)/bin/weed
 
 .node-servers/ready: Makefile
-	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0
+	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3
 	@touch $@
 
 servers-npm: .node-servers/ready
@@ -89,7 +89,7 @@ docs-serve: $(VENV)/ready
 	$(MKDOCS) serve
 
 pictures: $(VENV)/ready
-	PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page/test_mesh.py
+	PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page
 
 sim: $(VENV)/ready
 	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --seconds $(SECONDS) --processes $(WORKERS)

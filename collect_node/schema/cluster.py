@@ -153,12 +153,13 @@ class Cluster(msgspec.Struct, kw_only=True):
 
 class MeshOverview(Cluster, kw_only=True):
     """The mesh and its recent past. `history`: records per second on all nodes together, oldest first, one value every
-    `history_step` seconds.
+    `history_step` seconds. `role`: the role of your token.
     """
 
     behind: list[TaskLag] = []
     history: list[float]
     history_step: float
+    role: str | None = None
 
 
 class Health(msgspec.Struct, kw_only=True, omit_defaults=True):

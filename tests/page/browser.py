@@ -1,10 +1,12 @@
 """The Chromium of this host, driven by Playwright."""
 
+import os
 import re
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
 
 import pytest
 
@@ -16,6 +18,11 @@ if TYPE_CHECKING:
 CHROMIUM_PATH = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 NEEDS_BROWSER = pytest.mark.skipif(CHROMIUM_PATH is None, reason="needs Chromium")
 TIMEOUT_MS = 120_000
+AXE_PATH = Path(__file__).parents[2] / ".node-servers/node_modules/axe-core/axe.min.js"
+DESKTOP, PHONE = (1280, 800), (390, 844)
+FIND_VIOLATIONS = """async () => (await axe.run({ preload: false, resultTypes: ['violations'] })).violations
+    .filter(({ impact }) => impact === 'serious' || impact === 'critical')
+    .flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`))"""
 
 
 class BrowserTab:
@@ -62,6 +69,38 @@ class BrowserTab:
         """Type into the field for this part of a task."""
         await self.page.fill(f'[data-pointer="{pointer}"]', text)
 
+    async def check_accessibility(self) -> None:
+        """Fail on serious findings of axe-core in what is shown. Without `make servers-npm`, nothing is checked."""
+        if not AXE_PATH.exists():
+            return
+        if not await self.page.evaluate("'axe' in window"):
+            await self.page.evaluate(f"() => {{ {AXE_PATH.read_text()} }}")
+        await self.page.locator("[aria-busy]").wait_for(state="detached")
+        violations = await self.page.evaluate(FIND_VIOLATIONS)
+        assert not violations, "\n".join(violations)
+
+    async def check_phone_width(self) -> None:
+        """Fail if what is shown makes a phone scroll sideways."""
+        await self._resize(*PHONE)
+        excess = await self.page.evaluate("document.documentElement.scrollWidth - innerWidth")
+        await self._resize(*DESKTOP)
+        assert excess <= 0, f"{self.page.url} is {excess} pixels too wide"
+
+    async def take_picture(self, name: str, scheme: Literal["light", "dark"] = "light", *, phone: bool = False) -> None:
+        """Save the whole page as NAME.png in the folder `PICTURES`, if that environment variable is set."""
+        if not (folder := os.environ.get("PICTURES")):
+            return
+        width, height = PHONE if phone else DESKTOP
+        await self.page.emulate_media(color_scheme=scheme)
+        await self._resize(width, height)
+        await self._resize(width, await self.page.evaluate("document.documentElement.scrollHeight"))
+        await self.page.screenshot(path=Path(folder, f"{name}.png"), caret="initial")
+        await self._resize(*DESKTOP)
+        await self.page.emulate_media(color_scheme="light")
+
+    async def _resize(self, width: int, height: int) -> None:
+        await self.page.set_viewport_size({"width": width, "height": height})
+
 
 @asynccontextmanager
 async def launch_chromium() -> AsyncIterator["Browser"]:
@@ -77,5 +116,5 @@ async def launch_chromium() -> AsyncIterator["Browser"]:
 @asynccontextmanager
 async def new_tab(browser: "Browser") -> AsyncIterator[BrowserTab]:
     """It shares no cookies with others."""
-    async with await browser.new_page(viewport={"width": 1200, "height": 900}) as page:
+    async with await browser.new_page(viewport={"width": DESKTOP[0], "height": DESKTOP[1]}) as page:
         yield BrowserTab(page)

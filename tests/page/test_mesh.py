@@ -4,7 +4,6 @@ With PICTURES=FOLDER it saves the pictures of the documentation there.
 """
 
 import gzip
-import os
 from pathlib import Path
 from typing import Literal
 
@@ -39,7 +38,7 @@ VIEWS = {
 
 
 def test_the_page_is_small() -> None:
-    assert sum(len(gzip.compress(path.read_bytes())) for path in FILES.values()) < 60_000
+    assert sum(len(gzip.compress(path.read_bytes())) for path in FILES.values()) < 150_000
 
 
 @NEEDS_BROWSER
@@ -113,9 +112,9 @@ async def open_view(tab: BrowserTab, view: str) -> None:
 
 
 async def get_background_color(tab: BrowserTab, view: str, scheme: Literal["light", "dark"]) -> str:
+    if f"{view}-{scheme}" in SCREENSHOT_VIEWS:
+        await tab.take_picture(f"{view}-{scheme}", scheme)
     await tab.page.emulate_media(color_scheme=scheme)
-    if (folder := os.environ.get("PICTURES")) and f"{view}-{scheme}" in SCREENSHOT_VIEWS:
-        await tab.page.locator("body").screenshot(path=Path(folder, f"{view}-{scheme}.png"), caret="initial")
     return str(await tab.page.evaluate("getComputedStyle(document.body).backgroundColor"))
 
 

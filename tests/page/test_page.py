@@ -70,6 +70,7 @@ async def tab(node: RunningNode, browser: "Browser") -> AsyncIterator[BrowserTab
         await signed_in.sign_in(node.url, client)
         yield signed_in
         assert await signed_in.page.title() != "hacked"
+        await signed_in.check_accessibility()
         assert signed_in.complaints == []
 
 
@@ -205,7 +206,9 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
         task = await client.submit_task({**YEARLY_TASK, "name": "leads"})
         await tab.sign_in(node.url, client)
         await tab.wait_for_text("Nothing has failed")
-        views = await tab.page.evaluate("[...document.querySelectorAll('#top nav a')].map((link) => link.hash)")
+        views = await tab.page.evaluate(
+            "[...document.querySelectorAll('#top nav [href^=\"#\"]')].map((link) => link.hash)"
+        )
         for view in (*views[1:], f"#/tasks/{task.id}"):
             await tab.visit(view)
             assert not re.search("hostile|Drain|NaN|undefined", await tab.read_text()), view

@@ -34,7 +34,7 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.visit("#/settings")
             await tab.click("Roll back to this")
             await tab.wait_for_text("limits.concurrency: 3 → not set")
-            await tab.click("Go back")
+            await tab.click("Roll back")
             await tab.wait_for_text("Revision 3 is in use")
             assert node.app.core.executor.concurrency == 64
             await tab.visit("#/settings/backup")

@@ -61,7 +61,7 @@ class ClusterService(Service):
         mesh = self._nodes.overview
         reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
         overview, lagging = await asyncio.gather(reading, mesh.fetch_lagging_tasks(caller.tenant))
-        overview.behind = lagging
+        overview.behind, overview.role = lagging, caller.role
         return overview
 
     @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})

@@ -1,24 +1,38 @@
-// Things the user does: ask first where it cannot be undone, say what became of it, and show the new state.
+// What the user does: ask first if it cannot be undone, report the result, and show the new state.
 
 import { Problem, amend, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { count } from './show.js';
+import { hasRole } from './role.js';
+import { count, prose } from './show.js';
 
-let changed = () => {};
-/** `work`: called after every change. */
-export const onChange = (work) => { changed = work; };
+const MESSAGE_MS = { plain: 8000, bad: 20000, undo: 60000 };
+const PAST_TENSE = { run: 'started', pause: 'paused', resume: 'resumed', retry: 'retried', cancel: 'cancelled' };
+const OPPOSITE = { pause: 'resume', resume: 'pause' };
+const PARALLEL_REQUESTS = 6;
 
-/** `undo`: {label, work}. */
-export const say = (text, { bad = false, undo } = {}) => {
-  const message = h(bad ? 'p.message.bad' : 'p.message', null, text);
-  const close = () => message.remove();
-  if (undo) message.append(h('button', { onclick: () => { close(); attempt(undo.work); } }, undo.label));
-  message.append(h('button.plain', { onclick: close, 'aria-label': 'Close this message' }, '×'));
-  document.getElementById('messages').append(message);
-  setTimeout(close, undo ? 60000 : bad ? 20000 : 8000);
+let notifyChange = () => {};
+
+/** Call `listener` after every change. */
+export const onChange = (listener) => {
+  notifyChange = listener;
 };
 
-/** Do it, and tell if it fails. */
+/** Show a message for a while. `undo`: {label, work} adds a button. */
+export const say = (text, { bad = false, undo } = {}) => {
+  const close = () => message.remove();
+  const runUndo = () => {
+    close();
+    attempt(undo.work);
+  };
+  const message = h(bad ? 'p.message.bad' : 'p.message', null,
+    h('span', null, prose(text)),
+    undo && h('button', { onclick: runUndo }, undo.label),
+    h('button.plain', { onclick: close, 'aria-label': 'Close this message' }, '×'));
+  document.getElementById('messages').append(message);
+  setTimeout(close, undo ? MESSAGE_MS.undo : MESSAGE_MS[bad ? 'bad' : 'plain']);
+};
+
+/** Run `work`, show a refusal of the API as a message, and refresh the view. */
 export const attempt = async (work) => {
   try {
     await work();
@@ -26,86 +40,112 @@ export const attempt = async (work) => {
     if (!(error instanceof Problem)) throw error;
     say(error.message, { bad: true });
   }
-  changed();
+  notifyChange();
 };
 
-export const button = (label, work, { kind = '', disabled = false } = {}) =>
-  h('button', {
-    class: kind,
-    disabled,
-    onclick: async (event) => {
-      const pressed = event.currentTarget;
-      pressed.disabled = true;
-      await attempt(work);
-      pressed.disabled = false;
-    },
-  }, label);
+/** Show a button that attempts `work`. `kind`: its classes. `role`: users without this role do not see it. */
+export const button = (label, work, { kind = '', disabled = false, role = 'viewer' } = {}) => {
+  const onclick = async ({ currentTarget: pressed }) => {
+    pressed.disabled = true;
+    await attempt(work);
+    pressed.disabled = false;
+  };
+  return hasRole(role) && h('button', { class: kind, disabled, onclick }, label);
+};
 
-/** Whether the user says yes. */
-export const confirmed = (question, yes) =>
+/**
+ * Open a dialog with a form. Resolves to its FormData, or to null if the user leaves it.
+ * `yes` and `no` are the labels of its buttons, and should say what they do. Without `yes`, it only informs.
+ */
+export const openDialog = (title, content, { yes, no = 'Close', danger = false } = {}) =>
   new Promise((resolve) => {
-    const answer = (value) => () => { dialog.close(); dialog.remove(); resolve(value); };
-    const dialog = h('dialog', null, h('p', null, question),
-      h('div.actions', null, h('button', { onclick: answer(false) }, 'No'), h('button.danger', { onclick: answer(true) }, yes)));
-    dialog.addEventListener('cancel', answer(false));
-    document.body.append(dialog);
-    dialog.showModal();
-  });
-
-/** `fields`: [name, label, value]. Gives name -> text for the fields that are filled in, or null if the user says no. */
-export const asked = (question, yes, fields) =>
-  new Promise((resolve) => {
-    const answer = (value) => { dialog.close(); dialog.remove(); resolve(value); };
+    const finish = (result) => {
+      dialog.close();
+      dialog.remove();
+      resolve(result);
+    };
     const onsubmit = (event) => {
       event.preventDefault();
-      answer(Object.fromEntries([...new FormData(event.target)].filter(([, text]) => text)));
+      finish(new FormData(event.target));
     };
-    const dialog = h('dialog', null, h('form', { onsubmit }, h('p', null, question),
-      fields.map(([name, label, value]) => h('label', null, label, h('input', { name, value }))),
-      h('div.actions', null, h('button', { type: 'button', onclick: () => answer(null) }, 'No'), h('button.primary', null, yes))));
-    dialog.addEventListener('cancel', () => answer(null));
+    const actions = h('div.actions', null,
+      h('button', { type: 'button', onclick: () => finish(null) }, no),
+      yes && h(danger ? 'button.primary.danger' : 'button.primary', null, yes));
+    const dialog = h('dialog', { 'aria-label': title }, h('form', { onsubmit }, h('h2', null, title), content, actions));
+    dialog.addEventListener('cancel', () => finish(null));
     document.body.append(dialog);
     dialog.showModal();
   });
 
-/** Ask for a rate, and give it to each of these tasks. */
-export const slowDown = async (tasks) => {
-  const before = (task) => task.spec.limits?.rate ?? null;
-  const given = await asked(`Limit ${count(tasks.length, 'task')}. Running shards follow at once.`, 'Set the rate',
-    [['rate', 'Rate, such as 50/s or 600/m. Leave it empty for no limit.', `${before(tasks[0]) ?? 100}/s`]]);
-  if (!given) return;
-  const limit = (rate) => Promise.all(tasks.map((task) => amend(task.id, { limits: { rate: rate(task) } })));
-  await limit(() => Number(given.rate) || (given.rate ?? null));
-  say(`${count(tasks.length, 'task')} set to ${given.rate ?? 'no limit'}.`, { undo: { label: 'Undo the rate', work: () => limit(before) } });
+/** Ask before something that cannot be undone. The first sentence of `question` is the title. */
+export const confirmed = async (question, yes, no = 'Go back') => {
+  const [, title, detail] = /^(.*?\?|.*)\s*(.*)$/s.exec(question);
+  const content = detail ? h('p.quiet', null, prose(detail)) : null;
+  return (await openDialog(title, content, { yes, no, danger: true })) !== null;
 };
 
-const DONE = { run: 'started', pause: 'paused', resume: 'resumed', retry: 'retried', cancel: 'cancelled' };
-const BACK = { pause: 'resume', resume: 'pause' };
-const SOME = 6;
+/** Ask for texts. `fields`: [name, label, value]. Resolves to name -> text for those filled in, or to null. */
+export const asked = async (question, yes, fields) => {
+  const inputs = fields.map(([name, label, value]) => h('label', null, label, h('input', { name, value })));
+  const form = await openDialog(question, inputs, { yes, no: 'Go back' });
+  return form && Object.fromEntries([...form].filter(([, text]) => text));
+};
 
-/** The same for each of these tasks, a few at a time. */
-export const control = async (action, ids, body = {}) => {
-  if (action === 'cancel' && !(await confirmed(`Cancel ${count(ids.length, 'task')}?`, 'Cancel them'))) return;
-  const failures = [], warnings = [], rest = [...ids];
-  const worker = async () => {
-    while (rest.length) {
+/** Ask for a rate limit, and give it to each of these tasks. */
+export const slowDown = async (tasks) => {
+  const getOldRate = (task) => task.spec.limits?.rate ?? null;
+  const label = 'Rate, such as 50/s or 600/m. It applies at once. Leave it empty for no limit.';
+  const subject = count(tasks.length, 'task');
+  const given = await asked(`Limit ${subject}`, 'Set the rate', [['rate', label, `${getOldRate(tasks[0]) ?? 100}/s`]]);
+  if (!given) return;
+  const setRates = (getRate) => Promise.all(tasks.map((task) => amend(task.id, { limits: { rate: getRate(task) } })));
+  await setRates(() => Number(given.rate) || (given.rate ?? null));
+  const undo = { label: 'Undo the rate', work: () => setRates(getOldRate) };
+  say(`${subject} set to ${given.rate ?? 'no limit'}.`, { undo });
+};
+
+const confirmCancel = (ids) => {
+  const subject = ids.length === 1 ? 'the task' : count(ids.length, 'task');
+  const effect = 'Running work stops, and no more runs are scheduled. Data that was already written is kept.';
+  return confirmed(`Cancel ${subject}? ${effect}`, `Cancel ${subject}`, `Keep ${subject}`);
+};
+
+const postToEach = async (action, ids, body) => {
+  const waiting = [...ids];
+  const failures = [];
+  const warnings = [];
+  const postWaiting = async () => {
+    while (waiting.length) {
       try {
-        warnings.push(...(await post(taskPath(rest.pop(), action), body)).warnings);
+        warnings.push(...(await post(taskPath(waiting.pop(), action), body)).warnings);
       } catch (error) {
         failures.push(error);
       }
     }
   };
-  await Promise.all(Array.from({ length: SOME }, worker));
-  const done = ids.length - failures.length;
-  const undo = BACK[action] && { label: `Undo: ${BACK[action]}`, work: () => control(BACK[action], ids) };
-  if (done) say(`${count(done, 'task')} ${DONE[action]}.`, { undo });
-  if (warnings.length) say(warnings.join(' '), { bad: true });
-  if (failures.length) say(`${count(failures.length, 'task')} could not be ${DONE[action]}: ${failures[0].message}`, { bad: true });
+  await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, postWaiting));
+  return { failures, warnings };
 };
 
-/** `run`: its id; without it, the last unusual run. */
-export const normalButton = (id, run) => button('That was normal', async () => {
-  await post(taskPath(id, 'normal'), { run });
-  say('Runs like this one raise no alert now.', { undo: { label: 'Undo: it was unusual', work: () => post(taskPath(id, 'normal'), { run, undo: true }) } });
-}, { kind: 'small' });
+/** Run, pause, resume, retry or cancel each of these tasks, and report the result. */
+export const control = async (action, ids, body = {}) => {
+  if (action === 'cancel' && !(await confirmCancel(ids))) return;
+  const { failures, warnings } = await postToEach(action, ids, body);
+  const done = ids.length - failures.length;
+  const undo = OPPOSITE[action] && { label: `Undo: ${OPPOSITE[action]}`, work: () => control(OPPOSITE[action], ids) };
+  if (done) say(`${count(done, 'task')} ${PAST_TENSE[action]}.`, { undo });
+  if (warnings.length) say(warnings.join(' '), { bad: true });
+  if (failures.length) {
+    say(`${count(failures.length, 'task')} could not be ${PAST_TENSE[action]}: ${failures[0].message}`, { bad: true });
+  }
+};
+
+/** Show a button that marks an unusual run as normal. `run`: its id; by default the last unusual run. */
+export const normalButton = (id, run) => {
+  const markNormal = async () => {
+    await post(taskPath(id, 'normal'), { run });
+    const undo = { label: 'Undo: it was unusual', work: () => post(taskPath(id, 'normal'), { run, undo: true }) };
+    say('Runs like this one raise no alert now.', { undo });
+  };
+  return button('That was normal', markNormal, { kind: 'small', role: 'operator' });
+};

@@ -2,132 +2,146 @@
 
 import { attempt, onChange } from './act.js';
 import { alerts } from './alerts.js';
-import { Problem, get, signIn, signOut } from './api.js';
+import { Problem, get } from './api.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
-import { finishLogin, loginButton } from './login.js';
+import { finishLogin, renderSignIn, signInWithCode } from './login.js';
+import { formatDocumentTitle, renderNavigation } from './navigation.js';
 import { newTask } from './new.js';
 import { nodes } from './nodes.js';
 import { overview } from './overview.js';
+import { setRole } from './role.js';
 import { settings } from './settings.js';
-import { duration } from './show.js';
+import { card, duration, emptyState, prose } from './show.js';
 import { task } from './task.js';
 import { tasks } from './tasks.js';
 
-const PAGES = [['', 'Overview', overview], ['tasks', 'Tasks', tasks], ['nodes', 'Nodes', nodes], ['alerts', 'Alerts', alerts], ['settings', 'Settings', settings], ['new', 'New task', newTask]];
-const EVERY = 2000;
-const SHARE = 20; // a slow answer is asked for less often, so that looking costs a node little
+/** The first part of the address -> a function of {page, ref, part, query, mesh, refresh} that returns elements. */
+const VIEWS = {
+  '': overview,
+  alerts,
+
+  mesh: nodes,
+
+  new: newTask,
+
+  settings,
+  tasks: (context) => (context.ref ? task(context) : tasks(context)),
+};
+const RENAMED_PAGES = { nodes: 'mesh' };
+const MIN_REFRESH_MS = 2000;
+const MAX_REFRESH_MS = 6000;
+const PAUSE_FACTOR = 20; // a slow view is refreshed less often, so that an open page costs a node little
 
 const top = document.getElementById('top');
 const main = document.getElementById('main');
 let mesh = null; // the last overview
-let heard = 0; // when it came
+let meshReadAt = 0;
 let timer = 0;
-let turn = 0;
+let latestRefresh = 0;
 
-const route = () => {
+const parseAddress = () => {
   const [path, query] = location.hash.replace(/^#\/?/, '').split('?');
   const [page, ref, part] = path.split('/').map(decodeURIComponent);
-  return { page: page ?? '', ref, part, query: new URLSearchParams(query) };
+  return { page: RENAMED_PAGES[page] ?? page, ref, part, query: new URLSearchParams(query) };
 };
 
-const header = (page, signedIn) => [
-  h('a.brand', { href: '#/' }, h('img', { src: '/page/icon.svg', alt: '', width: 24, height: 24 }), mesh?.tenant ? `collect / ${mesh.tenant}` : 'collect'),
-  signedIn && h('nav', { 'aria-label': 'Pages' }, PAGES.filter(([name]) => name !== 'settings' || !mesh?.tenant).map(([name, title]) =>
-    h('a', { href: `#/${name}`, 'aria-current': name === page && 'page' }, title))),
-  signedIn && mesh && h('a.health', { href: '#/', 'data-state': mesh.health.state, title: mesh.health.summary }, mesh.health.state),
-  signedIn && h('button.plain', { onclick: () => attempt(signOut) }, 'Sign out'),
-];
+const readMesh = async () => {
+  mesh = await get('/v1/overview');
+  mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
+  meshReadAt = Date.now();
+  setRole(mesh.role);
+};
+
+const renderNotFound = (text = 'There is no page at this address.') =>
+  [card(null, emptyState('search', 'Not found', text, h('a.button', { href: '#/' }, 'Go to the overview')))];
+
+const renderNodeLink = ({ name, addresses: { http } }) =>
+  [h('a', { href: http.includes('://') ? http : `${location.protocol}//${http}` }, name), ' '];
+
+/** Keep what was shown last, say how old it is, and offer the other nodes. */
+const renderOutage = (error) => {
+  const others = (mesh?.nodes ?? []).filter((node) => node.state === 'alive' && node.id !== mesh.node);
+  const links = others.filter((node) => node.addresses.http).map(renderNodeLink);
+  const notice = h('section.notice.bad', { role: 'alert', 'data-key': 'outage' },
+    h('strong', null, error.message),
+    meshReadAt > 0 && ` What you see is ${duration((Date.now() - meshReadAt) / 1000)} old.`,
+    links.length > 0 && h('p', null, 'Go on with another node: ', links));
+  return [notice, [...main.children].filter((child) => child.dataset.key !== 'outage')];
+};
+
+const renderProblem = (error) => {
+  if (error.status === 401) {
+    mesh = null;
+    return renderSignIn(refresh);
+  }
+  if (error.status === 404) return renderNotFound(error.message);
+  if (error.status) return [h('section.notice.bad', { role: 'alert' }, prose(error.message))];
+  if (mesh) mesh.unreachable = true;
+  return renderOutage(error);
+};
+
+const renderView = async (address) => {
+  try {
+    await readMesh();
+    if (!Object.hasOwn(VIEWS, address.page)) return renderNotFound();
+    return await VIEWS[address.page]({ ...address, mesh, refresh });
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    return renderProblem(error);
+  }
+};
 
 const refresh = async () => {
   clearTimeout(timer);
-  const mine = ++turn, began = performance.now(), now = route();
-  let content, signedIn = true;
-  try {
-    const view = now.page === 'tasks' && now.ref ? task : (PAGES.find(([name]) => name === now.page) ?? PAGES[0])[2];
-    mesh = await get('/v1/overview');
-    mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
-    mesh.tasks = Object.fromEntries(Object.entries(mesh.tasks).sort()); // so that no button moves under the pointer
-    heard = Date.now();
-    content = await view({ ...now, mesh, refresh });
-  } catch (error) {
-    if (!(error instanceof Problem)) throw error;
-    signedIn = error.status !== 401;
-    if (!signedIn) mesh = null;
-    content = signedIn ? [trouble(error), error.status ? [] : shownBefore()] : await signInForm();
-  }
-  if (mine !== turn) return; // something newer is on its way
-  patch(top, header(now.page, signedIn));
-  patch(main, content);
+  const thisRefresh = ++latestRefresh;
+  const began = performance.now();
+  const address = parseAddress();
+  const content = await renderView(address);
+  if (thisRefresh !== latestRefresh) return;
+  document.title = formatDocumentTitle(address.page, address.ref);
+  patch(top, renderNavigation(address.page, mesh));
+  patch(main, [content]);
   main.removeAttribute('aria-busy');
-  if (signedIn) timer = setTimeout(refreshIfSeen, Math.min(3 * EVERY, Math.max(EVERY, SHARE * (performance.now() - began))));
+  const pause = Math.min(MAX_REFRESH_MS, Math.max(MIN_REFRESH_MS, PAUSE_FACTOR * (performance.now() - began)));
+  if (!main.querySelector('#sign-in-error')) timer = setTimeout(refreshIfVisible, pause);
 };
 
-const refreshIfSeen = () => {
+const refreshIfVisible = () => {
   if (!document.hidden) refresh();
 };
 
-const shownBefore = () => [...main.children].filter((child) => child.dataset.key !== 'trouble');
-
-/** Says so above what was shown last, and where to go on. */
-const trouble = (error) => {
-  const others = (mesh?.nodes ?? []).filter((node) => node.state === 'alive' && node.id !== mesh.node && node.addresses.http);
-  return h('section.notice.bad', { role: 'alert', 'data-key': 'trouble' }, h('strong', null, error.message),
-    !error.status && heard > 0 && ` What you see is ${duration((Date.now() - heard) / 1000)} old.`,
-    !error.status && others.length > 0 && h('p', null, 'Go on with another node: ',
-      others.map((node) => [h('a', { href: addressOf(node) }, node.name), ' '])));
-};
-
-const addressOf = ({ addresses: { http } }) => (http.includes('://') ? http : `${location.protocol}//${http}`);
-
-const signInForm = async () => {
-  const enter = async (event) => {
-    event.preventDefault();
-    const token = event.target.elements.token.value.trim();
-    await enterWith(`Bearer ${token}`, 'This token is not right.');
-  };
-  return [h('section.card.narrow', null, h('h1', null, 'Sign in'), await loginButton(),
-    h('p', null, 'Run this on a computer from which you control the mesh. It opens this page for you:'),
-    h('pre', null, 'collect open'),
-    h('form', { onsubmit: enter }, h('input', { hidden: true, autocomplete: 'username', value: 'collect' }),
-      h('label', null, 'Or paste an access token, or what ', h('code', null, 'collect token api'), ' prints:',
-      h('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' })),
-    h('p.error', { id: 'sign-in-error', role: 'alert' }, signInError), h('button.primary', null, 'Sign in')))];
-};
-
-let signInError = '';
-const enterWith = async (proof, refusal) => {
-  try {
-    await signIn(proof);
-    signInError = '';
-  } catch (error) {
-    if (!(error instanceof Problem)) throw error;
-    signInError = error.status === 401 ? refusal : error.message;
-  }
-  await refresh();
-};
-
-const begin = async () => {
+const start = async () => {
   if (new URLSearchParams(location.search).has('state')) return attempt(finishLogin);
   const code = /^#code=(.+)/.exec(location.hash)?.[1];
-  if (!code) return refresh();
-  history.replaceState(null, '', '/'); // the code does not stay in the history
-  return enterWith(`Code ${code}`, 'This link was used, or is too old. Run `collect open` again.');
+  if (code) {
+    history.replaceState(null, '', '/'); // the code must not stay in the history
+    await signInWithCode(code);
+  }
+  return refresh();
 };
 
-addEventListener('hashchange', async ({ oldURL, newURL }) => {
+const followAddress = async ({ oldURL, newURL }) => {
   if (location.hash.startsWith('#code=')) {
-    await begin();
+    await start();
     return;
   }
-  patch(top, header(route().page, mesh !== null));
+  const isOtherView = oldURL.split('?')[0] !== newURL.split('?')[0];
+  patch(top, renderNavigation(parseAddress().page, mesh));
   main.setAttribute('aria-busy', 'true');
   await refresh();
-  main.focus({ preventScroll: true });
-  if (oldURL.split('?')[0] !== newURL.split('?')[0] || route().query.has('cursor')) scrollTo(0, 0);
-});
-document.addEventListener('visibilitychange', refreshIfSeen);
+  if (isOtherView || !main.contains(document.activeElement)) main.focus({ preventScroll: true });
+  if (isOtherView || parseAddress().query.has('cursor')) scrollTo(0, 0);
+};
+
+const skipToContent = (event) => {
+  event.preventDefault();
+  main.focus();
+};
+
+addEventListener('hashchange', followAddress);
+document.addEventListener('visibilitychange', refreshIfVisible);
 document.addEventListener('keydown', pressed);
-document.querySelector('.skip').onclick = (event) => { event.preventDefault(); main.focus(); };
+document.querySelector('.skip').addEventListener('click', skipToContent);
 onChange(refresh);
-begin();
+start();

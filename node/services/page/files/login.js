@@ -1,31 +1,66 @@
-// Signs in at the OpenID Connect provider of the mesh. Only this tab knows the verifier.
+// Signs in with a token, with a link from `collect open`, or at the OpenID Connect provider of the mesh.
 
 import { button } from './act.js';
 import { Problem, get, post, signIn } from './api.js';
 import { h } from './dom.js';
+import { prose } from './show.js';
 
-const KEY = 'collect-login';
-const back = { redirect_uri: `${location.origin}/` };
+const STORAGE_KEY = 'collect-login'; // in sessionStorage, so that only this tab knows the verifier
+const REDIRECT = { redirect_uri: `${location.origin}/` };
+let lastError = '';
 
-const leave = async () => {
-  const { url, ...begun } = await get('/v1/login/start', back);
-  sessionStorage.setItem(KEY, JSON.stringify({ ...begun, hash: location.hash }));
+const trySignIn = async (proof, refusal) => {
+  try {
+    await signIn(proof);
+    lastError = '';
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    lastError = error.status === 401 ? refusal : error.message;
+  }
+};
+
+/** Sign in with the code of a link from `collect open`. If that fails, the form shows why. */
+export const signInWithCode = (code) =>
+  trySignIn(`Code ${code}`, 'This link was used, or is too old. Run `collect open` again.');
+
+const goToProvider = async () => {
+  const { url, ...login } = await get('/v1/login/start', REDIRECT);
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ ...login, hash: location.hash }));
   location.assign(url);
 };
 
-/** Nothing, if the mesh has no provider. */
-export const loginButton = async () => {
-  const { oidc } = await get('/v1/login').catch(() => ({}));
-  return oidc && h('p', null, button('Sign in with your account', leave, { kind: 'primary' }));
+/** Complete the sign-in after the provider has sent the browser back. */
+export const finishLogin = async () => {
+  const answer = new URLSearchParams(location.search);
+  const login = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
+  sessionStorage.removeItem(STORAGE_KEY);
+  history.replaceState(null, '', `/${login?.hash ?? ''}`);
+  if (answer.get('state') !== login?.state) {
+    throw new Problem({ detail: 'This sign-in did not begin here. Try again.' });
+  }
+  if (!answer.has('code')) throw new Problem({ detail: `The provider refused: ${answer.get('error')}` });
+  const { token } = await post('/v1/login', { ...REDIRECT, code: answer.get('code'), verifier: login.verifier });
+  await signIn(`Bearer ${token}`);
 };
 
-/** Call it when the provider has sent the browser back. */
-export const finishLogin = async () => {
-  const answer = new URLSearchParams(location.search), begun = JSON.parse(sessionStorage.getItem(KEY));
-  sessionStorage.removeItem(KEY);
-  history.replaceState(null, '', `/${begun?.hash ?? ''}`);
-  if (answer.get('state') !== begun?.state) throw new Problem({ detail: 'This sign-in did not begin here. Try again.' });
-  if (!answer.has('code')) throw new Problem({ detail: `The provider refused: ${answer.get('error')}` });
-  const { token } = await post('/v1/login', { ...back, code: answer.get('code'), verifier: begun.verifier });
-  await signIn(`Bearer ${token}`);
+/** Show the ways to sign in. `refresh` is called after each attempt. */
+export const renderSignIn = async (refresh) => {
+  const { oidc } = await get('/v1/login').catch(() => ({}));
+  const submitToken = async (event) => {
+    event.preventDefault();
+    await trySignIn(`Bearer ${event.target.elements.token.value.trim()}`, 'This token is not right.');
+    await refresh();
+  };
+  return h('section.card.narrow', null,
+    h('h1', null, 'Sign in'),
+    oidc && button('Sign in with your account', goToProvider, { kind: 'primary' }),
+    h('p', null, 'Run this on a computer from which you control the mesh. It opens this page for you:'),
+    h('pre', null, 'collect open'),
+    h('form', { onsubmit: submitToken },
+      h('input', { hidden: true, autocomplete: 'username', value: 'collect' }),
+      h('label', null, 'Or paste an access token',
+        h('input', { name: 'token', type: 'password', required: true, autocomplete: 'current-password' }),
+        h('small', null, prose('`collect token api` prints one.'))),
+      h('p.error', { id: 'sign-in-error', role: 'alert' }, prose(lastError)),
+      h('button.primary', null, 'Sign in')));
 };

@@ -78,7 +78,7 @@ const valueRow = (setting) => ({
 const rollBack = async (revision) => {
   const { changes } = await post('/v1/config/rollback?plan=true', { revision });
   if (!changes.length) say('The settings have these values already.');
-  else if (await confirmed(`Go back to revision ${revision}? ${changes.map(line).join('; ')}`, 'Go back')) {
+  else if (await confirmed(`Go back to revision ${revision}? ${changes.map(line).join('; ')}`, 'Roll back')) {
     await post('/v1/config/rollback', { revision });
   }
 };

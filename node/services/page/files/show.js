@@ -1,64 +1,135 @@
-// How values look: numbers, times, states, bars. Small parts that several views share.
+// Formats values, and builds the components that several views share.
 
 import { h } from './dom.js';
+import { icon } from './icons.js';
+
+const NO_VALUE = '–';
+const TIME_UNITS = [[86400, 'd'], [3600, 'h'], [60, 'min']];
+const BYTE_UNITS = ['B', 'kB', 'MB', 'GB', 'TB', 'PB'];
 
 const compact = new Intl.NumberFormat('en', { notation: 'compact', maximumFractionDigits: 1 });
 const short = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 3 });
 const whole = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
+const exactTime = new Intl.DateTimeFormat(undefined, { dateStyle: 'full', timeStyle: 'long' });
+const shortTime = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', timeStyle: 'short' });
 
-export const number = (value) =>
-  value === null || value === undefined ? '–' : (Math.abs(value) >= 1e6 ? compact : whole).format(value);
+const isMissing = (value) => value === null || value === undefined;
+
+/** Format a whole number: "12,345", or "1.2M" from a million on. */
+export const number = (value) => (isMissing(value) ? NO_VALUE : (Math.abs(value) >= 1e6 ? compact : whole).format(value));
+
+/** Format a number with three significant digits: "0.25", "12.3K". */
 export const amount = (value) => short.format(value);
+
+/** Format a share between 0 and 1. It is rounded down, so that only a whole is "100 %". */
 export const percent = (share) => `${Math.floor(share * 100)} %`;
-export const count = (value, word) => `${number(value)} ${word}${value === 1 ? '' : 's'}`;
 
+/** Format a number with its noun: "1 task", "2 tasks". */
+export const count = (value, word, plural = `${word}s`) => `${number(value)} ${value === 1 ? word : plural}`;
+
+/** Format a number of bytes: "1.2 MB". */
+export const bytes = (value) => {
+  if (isMissing(value)) return NO_VALUE;
+  const power = Math.min(BYTE_UNITS.length - 1, Math.floor(Math.log10(Math.max(1, value)) / 3));
+  return `${Number((value / 1000 ** power).toPrecision(3))} ${BYTE_UNITS[power]}`;
+};
+
+/** Format seconds in the largest unit that fits: "3 h". */
 export const duration = (seconds) => {
-  const units = [[86400, 'd'], [3600, 'h'], [60, 'min']];
-  const found = units.find(([size]) => seconds >= size);
-  return found ? `${Math.floor(seconds / found[0])} ${found[1]}` : `${Math.max(0, Number(seconds.toFixed(seconds < 1 ? 2 : 0)))} s`;
+  const unit = TIME_UNITS.find(([size]) => seconds >= size);
+  if (unit) return `${Math.floor(seconds / unit[0])} ${unit[1]}`;
+  return `${Math.max(0, Number(seconds.toFixed(seconds < 1 ? 2 : 0)))} s`;
 };
 
-/** How long ago, or in how long; the exact time when you point at it. */
+/** Begin a text with a capital letter. */
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+/** Format an instant in full, in the user's time zone. */
+export const formatExactTime = (instant) => exactTime.format(new Date(instant));
+
+const measureAge = (instant) => Math.round((Date.now() - new Date(instant)) / 1000);
+
+const renderTime = (instant, text) =>
+  h('time', { datetime: new Date(instant).toISOString(), title: formatExactTime(instant) }, text);
+
+/** Show how long ago an instant was, or in how long it is. The exact local time appears on hover. */
 export const when = (instant) => {
-  if (!instant) return '–';
-  const seconds = age(instant);
-  return time(instant, seconds >= 0 ? `${duration(seconds)} ago` : `in ${duration(-seconds)}`);
+  if (!instant) return NO_VALUE;
+  const seconds = measureAge(instant);
+  if (seconds === 0) return renderTime(instant, 'just now');
+  return renderTime(instant, seconds > 0 ? `${duration(seconds)} ago` : `in ${duration(-seconds)}`);
 };
-export const lasting = (instant) => time(instant, duration(age(instant)));
 
-const age = (instant) => Math.round((Date.now() - new Date(instant)) / 1000);
-const time = (instant, text) => h('time', { datetime: instant, title: new Date(instant).toLocaleString() }, text);
+/** Show the time that has passed since an instant, without "ago". */
+export const lasting = (instant) => renderTime(instant, duration(measureAge(instant)));
 
-export const state = (word) => h('span.state', { 'data-state': word }, word);
+/** Show an instant as a local date and time. The seconds and the time zone appear on hover. */
+export const localTime = (instant) => (instant ? renderTime(instant, shortTime.format(new Date(instant))) : NO_VALUE);
 
-export const bar = (share, label = 'progress') =>
-  share === null || share === undefined
-    ? '–'
-    : h('span.bar', null, h('progress', { max: 1, value: share, 'aria-label': label }), h('span', null, percent(share)));
+/** Show a badge in the colour of a state. The states and their colours are listed in style.css. */
+export const state = (word, label = word) => h('span.state', { 'data-state': word }, label);
 
-/** Text of the API, in which `commands` stand between backticks. */
-export const prose = (text) => text.split('`').map((part, at) => (at % 2 ? h('code', null, part) : part));
+/** Show a neutral badge. */
+export const badge = (label) => h('span.badge', null, label);
 
-export const facts = (pairs) =>
-  h('dl.facts', null, pairs.filter(([, value]) => value !== null && value !== undefined && value !== '')
-    .map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value))));
+/** Show a progress bar for a share between 0 and 1. */
+export const bar = (share, label = 'progress') => {
+  if (isMissing(share)) return NO_VALUE;
+  const progress = h('progress', { max: 1, value: share, 'aria-label': label });
+  return h('span.bar', null, progress, h('span', null, percent(share)));
+};
 
+/** Show a text of the API, in which `commands` stand between backticks. */
+export const prose = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', null, part) : part));
+
+/** Show [name, value] pairs. Pairs without a value are left out. */
+export const facts = (pairs) => {
+  const known = pairs.filter(([, value]) => !isMissing(value) && value !== '' && value !== false);
+  return h('dl.facts', null, known.map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value))));
+};
+
+/** Show a panel. The title may be null. */
 export const card = (title, ...content) => h('section.card', null, title && h('h2', null, title), ...content);
 
-/** `columns`: [title, class]; `rows`: {key, cells}. */
-export const table = (columns, rows, empty) =>
-  rows.length
-    ? h('div.scroll', null, h('table', null,
-      h('thead', null, h('tr', null, columns.map(([title, kind]) => h('th', { class: kind, scope: 'col' }, title)))),
-      h('tbody', null, rows.map(({ key, cells }) =>
-        h('tr', { 'data-key': key }, cells.map((cell, at) => h('td', { class: columns[at][1] }, cell)))))))
-    : h('p.quiet', null, empty);
+/** Show the heading of a view, a sentence about it, and its buttons. */
+export const pageTitle = (title, description, ...actions) =>
+  h('div.title', null,
+    h('div', null, h('h1', null, title), description && h('p.quiet', null, description)),
+    h('div.actions', null, actions));
 
-/** `head`, a tab for each of `parts`, and the content of the chosen part. A part: [name, title, function of `given`]. */
+/** Show that there is nothing yet, and what to do next. `symbol` names an icon; `actions` are buttons or links. */
+export const emptyState = (symbol, title, text, ...actions) =>
+  h('div.empty', null,
+    icon(symbol),
+    h('h2', null, title),
+    h('p', null, typeof text === 'string' ? prose(text) : text),
+    actions.some(Boolean) && h('div.actions', null, actions));
+
+/**
+ * Show a table.
+ * @param columns [title, class] for each column. The class 'number' aligns right; 'wide' is hidden on a phone.
+ * @param rows {key, cells} for each row.
+ * @param empty A text or an element that is shown if there are no rows.
+ */
+export const table = (columns, rows, empty) => {
+  if (!rows.length) return empty instanceof Node ? empty : h('p.quiet', null, empty);
+  const renderHeading = ([title, kind]) =>
+    h('th', { class: kind, scope: 'col' }, title || h('span.hidden', null, 'Actions'));
+  const renderRow = ({ key, cells }) =>
+    h('tr', { 'data-key': key }, cells.map((cell, index) => h('td', { class: columns[index][1] }, cell)));
+  return h('div.scroll', { tabindex: 0 }, h('table', null,
+    h('thead', null, h('tr', null, columns.map(renderHeading))),
+    h('tbody', null, rows.map(renderRow))));
+};
+
+/** Show `head`, a tab for each of `parts`, and the chosen part. A part is [name, title, function of `given`]. */
 export const tabs = async (head, address, chosen, parts, ...given) => {
-  const [shown, , content] = parts.find(([name]) => name === chosen) ?? parts[0];
-  return [head,
-    h('nav.tabs', { 'aria-label': 'Parts' }, parts.map(([name, title]) =>
-      h('a', { href: `${address}${name && `/${name}`}`, 'aria-current': name === shown && 'page' }, title))),
-    h('div', { 'data-key': shown }, await content(...given))];
+  const [shown, , renderContent] = parts.find(([name]) => name === chosen) ?? parts[0];
+  const renderTab = ([name, title]) =>
+    h('a', { href: `${address}${name && `/${name}`}`, 'aria-current': name === shown && 'page' }, title);
+  return [
+    head,
+    h('nav.tabs', { 'aria-label': 'Parts' }, parts.map(renderTab)),
+    h('div', { 'data-key': shown }, await renderContent(...given)),
+  ];
 };

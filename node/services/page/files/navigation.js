@@ -1,0 +1,46 @@
+// The navigation, which is a sidebar on a wide screen and a header on a phone.
+
+import { attempt } from './act.js';
+import { signOut } from './api.js';
+import { h } from './dom.js';
+import { icon } from './icons.js';
+import { hasRole } from './role.js';
+
+const LINKS = [
+  { page: '', title: 'Overview', symbol: 'overview' },
+  { page: 'tasks', title: 'Tasks', symbol: 'tasks' },
+  { page: 'connections', title: 'Connections', symbol: 'connections' },
+  { page: 'dead-letters', title: 'Dead letters', symbol: 'letters' },
+  { page: 'mesh', title: 'Mesh', symbol: 'mesh', apart: true },
+  { page: 'alerts', title: 'Alerts', symbol: 'alerts' },
+  { page: 'settings', title: 'Settings', symbol: 'settings', hiddenFromTenants: true },
+  { href: '/docs', title: 'API', symbol: 'api' },
+];
+
+const renderBrand = (tenant) =>
+  h('a.brand', { href: '#/' },
+    h('img', { src: '/page/icon.svg', alt: '', width: 24, height: 24 }),
+    h('span', null, tenant ? `collect / ${tenant}` : 'collect'));
+
+const renderLink = ({ page, href = `#/${page}`, title, symbol, apart }, current) =>
+  h('a', { href, class: apart && 'apart', 'aria-current': page === current && 'page' }, icon(symbol), title);
+
+const renderHealth = ({ health }) =>
+  h('a.health', { href: '#/', 'data-state': health.state, title: health.summary }, health.state);
+
+/** Build the navigation with the link to `page` marked. `mesh` is the last overview, or null if nobody is signed in. */
+export const renderNavigation = (page, mesh) => {
+  if (!mesh) return [renderBrand()];
+  const links = LINKS.filter((link) => !(link.hiddenFromTenants && mesh.tenant));
+  return [
+    renderBrand(mesh.tenant),
+    hasRole('operator') && h('a.button.primary', { href: '#/new' }, icon('plus'), 'New task'),
+    h('nav', { 'aria-label': 'Pages' }, links.map((link) => renderLink(link, page))),
+    renderHealth(mesh),
+    h('button.plain', { onclick: () => attempt(signOut) }, icon('sign-out'), h('span', null, 'Sign out')),
+  ];
+};
+
+/** Return the title of the browser's tab for a page. `ref` names the task or connection that is open. */
+export const formatDocumentTitle = (page, ref) =>
+  [ref, LINKS.find((link) => link.page === page)?.title, 'collect'].filter(Boolean).join(' · ');
