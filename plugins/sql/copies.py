@@ -108,6 +108,7 @@ class TableCopy(SinkPart):
         live, columns = await self._select_live_rows(), [*table.columns.values()]
         for selected in await self._select_rows(selection):
             scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
+            scan.is_dense = selection.keys is None
             async with contextlib.aclosing(scan.read_slices(None, None, BATCH_RECORDS, BATCH_BYTES)) as slices:
                 async for page, _ in slices:
                     rows = build_table(page.rows, columns) if len(page.rows) >= FIRST_ROWS else None

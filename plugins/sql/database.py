@@ -347,6 +347,9 @@ class Database(abc.ABC):
     ) -> RowPage:
         """Fetch rows of a large result, until the values in `large_columns` exceed `max_bytes`."""
 
+    async def prefer_index_order(self) -> None:  # noqa: B027 -- most planners need no hint
+        """Make the statements of this transaction read an index in order, where they could also sort."""
+
     async def copy_page(
         self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
     ) -> RowPage | None:

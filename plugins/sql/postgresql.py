@@ -243,6 +243,10 @@ class Postgresql(ServerDatabase):
                     return RowPage(rows, truncated=True)
             return RowPage(rows)
 
+    async def prefer_index_order(self) -> None:
+        """Without statistics, as after a load, the planner would sort the rest of the shard for each page."""
+        await self.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
+
     async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
         from plugins.sql.postgresql_pages import copy_page
 

@@ -39,6 +39,10 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         return Schema(tuple(column.field for column in self.columns.values()), self.primary_key)
 
     @property
+    def is_ordered_by_primary_key(self) -> bool:
+        return not self.keyless and self.primary_key == tuple(column.name for column in self.key)
+
+    @property
     def legacy_schema(self) -> Schema:
         """The types of the values as version 1.0.0 gave them. Columns have these until `read_exactly`."""
         return Schema(tuple(map(_build_legacy_field, self.columns.values())))

@@ -59,7 +59,10 @@ class RowChunk(msgspec.Struct):
 
 
 class KeysetScan:
-    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row."""
+    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
+
+    `is_dense`: few rows between two positions fail `where`, so reading them in the order of the primary key is best.
+    """
 
     def __init__(
         self,
@@ -76,6 +79,8 @@ class KeysetScan:
         self._keep = keep
         self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
         self.single_page = False
+        self.is_dense = not where
+        self._has_index = relation.is_ordered_by_primary_key and order == relation.order
         self.columns = relation.columns
         columns = [*relation.columns.values()]
         self._names = [column.name for column in columns]
@@ -186,8 +191,9 @@ class KeysetScan:
         """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
         order, max_bytes = self._keyset.build_order_by(), MAX_PAGE_BYTES * (2 if bulk else 1)  # an estimate may be low
         if self._relation.unique:
-            where = self._where_between(low, end)
-            page = await self._run_select(self._select, where, f"ORDER BY {order} LIMIT {count}", max_bytes, bulk=bulk)
+            where, suffix = self._where_between(low, end), f"ORDER BY {order} LIMIT {count}"
+            is_long = bulk or (low is not None and count > FIRST_ROWS)
+            page = await self._run_select(self._select, where, suffix, max_bytes, bulk=bulk, is_long=is_long)
             return page, self._get_position(page.rows[-1]) if page.truncated or len(page.rows) == count else None
         while True:
             following = next(iter(await self._fetch_positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None)
@@ -209,14 +215,23 @@ class KeysetScan:
         return [*map(self._keyset.to_position, page.rows)]
 
     async def _run_select(
-        self, select: str, where: SqlCondition, suffix: str, max_bytes: int = 0, *, bulk: bool = False
+        self,
+        select: str,
+        where: SqlCondition,
+        suffix: str,
+        max_bytes: int = 0,
+        *,
+        bulk: bool = False,
+        is_long: bool = False,
     ) -> RowPage:
         """Run one statement in a transaction of its own. Cutting a page short may cost MySQL its connection, and a
-        second statement would then no longer be read-only.
+        second statement would then no longer be read-only. `is_long`: the scan is known to have many rows.
         """
         statement = f"SELECT {select} FROM {self._relation.source} WHERE {where.text} {suffix}"
         large_columns, limit = (self._large_columns, max_bytes) if max_bytes else ((), sys.maxsize)
         async with self.guard_page():
+            if is_long and self.is_dense and self._has_index:
+                await self._db.prefer_index_order()
             page = await self._db.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
             return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
 

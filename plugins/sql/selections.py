@@ -16,10 +16,6 @@ from plugins.sql.shards import has_irregular_key, plan_shards
 KEYS_PER_STATEMENT = 200
 
 
-def _is_ordered_by_primary_key(table: Relation) -> bool:
-    return not table.keyless and table.primary_key == tuple(column.name for column in table.key)
-
-
 async def count_rows(db: Database, table: Relation, conditions: Sequence[SqlCondition] = ()) -> int:
     """Let the server count the rows that fulfil the conditions."""
     return await KeysetScan(db, table, table.order, conditions).count_rows()
@@ -27,7 +23,7 @@ async def count_rows(db: Database, table: Relation, conditions: Sequence[SqlCond
 
 async def split_integer_key(db: Database, table: Relation, count: int) -> list[int]:
     """Find the values of the key's first column that cut the rows into parts. It must be an integer."""
-    if not _is_ordered_by_primary_key(table) or await has_irregular_key(db, table):
+    if not table.is_ordered_by_primary_key or await has_irregular_key(db, table):
         return []
     ordered = table.adapt_order(irregular=False, index_order=False)
     plans = await plan_shards(db, ordered, CollectRequest(task="", run="", hints={"shards": count}))
@@ -40,7 +36,7 @@ async def read_selection(
 ) -> AsyncGenerator[Batch, None]:
     """Yield at least the selected rows. `empty` has their stream and their schema, and comes first."""
     yield empty
-    selection = selection if _is_ordered_by_primary_key(table) else ALL_ROWS
+    selection = selection if table.is_ordered_by_primary_key else ALL_ROWS
     if (keys := selection.keys) is not None and not any(None in key for key in keys):
         for start in range(0, len(keys), KEYS_PER_STATEMENT):
             where = match_keys(db, table.key, keys[start : start + KEYS_PER_STATEMENT])

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import CollectContext, Permanent, Record
+from collect_node.plugin import CollectContext, Permanent, Record, ShardPlan
+from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql import scan
 from plugins.sql.postgresql import Postgresql
@@ -46,6 +47,21 @@ def count_visited_rows(plan: dict[str, Any]) -> int:
     return sum(map(count_visited_rows, plan.get("Plans", ())))
 
 
+def record_visited_rows(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The server's own EXPLAIN ANALYZE counts the rows of each statement on `t`. Pages have 100 rows."""
+    page, visited = Postgresql.fetch_page, list[int]()
+
+    async def explain(db: Postgresql, statement: str, parameters: Sequence[Any], *rest: Any) -> Any:
+        if 'FROM "t"' in statement:
+            [[text]] = (await page(db, f"EXPLAIN (ANALYZE, FORMAT JSON) {statement}", parameters)).rows
+            visited.append(count_visited_rows(json.loads(text)[0]["Plan"]))
+        return await page(db, statement, parameters, *rest)
+
+    monkeypatch.setattr(Postgresql, "fetch_page", explain)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 100)
+    return visited
+
+
 @pytest.mark.parametrize(
     ("columns", "values", "index"),
     [
@@ -62,7 +78,6 @@ def count_visited_rows(plan: dict[str, Any]) -> int:
 async def test_postgresql_reads_each_row_about_once(
     postgres: ScratchDatabase, columns: str, values: str, index: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server's own EXPLAIN ANALYZE counts the rows of each statement that the source sends."""
     postgres.run(
         *SETUP["postgresql"],
         f"CREATE TABLE t ({columns.replace(',', ' NOT NULL,')} NOT NULL)",
@@ -70,17 +85,26 @@ async def test_postgresql_reads_each_row_about_once(
         f"INSERT INTO t SELECT {values} FROM {NUMBERS}",
         "ANALYZE t",
     )
-    page, visited = Postgresql.fetch_page, list[int]()
-
-    async def explain(db: Postgresql, statement: str, parameters: Sequence[Any], *rest: Any) -> Any:
-        if 'FROM "t"' in statement:
-            [[text]] = (await page(db, f"EXPLAIN (ANALYZE, FORMAT JSON) {statement}", parameters)).rows
-            visited.append(count_visited_rows(json.loads(text)[0]["Plan"]))
-        return await page(db, statement, parameters, *rest)
-
-    monkeypatch.setattr(Postgresql, "fetch_page", explain)
-    monkeypatch.setattr(scan, "PAGE_ROWS", 100)
+    visited = record_visited_rows(monkeypatch)
     assert len((await read_streams(postgres.url, table="t"))["t"]) == COUNT
+    assert COUNT <= sum(visited) < 3 * COUNT
+
+
+async def test_postgresql_reads_a_shard_without_statistics_about_once(
+    postgres: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    postgres.run(
+        "CREATE TABLE t (id int PRIMARY KEY, note text) WITH (autovacuum_enabled = false)",
+        f"INSERT INTO t SELECT n, md5(n::text) FROM {NUMBERS}",
+    )
+    visited, source = record_visited_rows(monkeypatch), SqlSource()
+    await source.initialize(make_context(SqlSource.Options(url=postgres.url, table="t")))
+    try:
+        context = CollectContext(request=make_request(), shard=ShardPlan(key="0"), batch_records=1)
+        batches = source.read_rows("", RowSelection(above=-1, up_to=COUNT), context)
+        assert sum([len(batch.records) async for batch in batches]) == COUNT
+    finally:
+        await source.shutdown()
     assert COUNT <= sum(visited) < 3 * COUNT
 
 
