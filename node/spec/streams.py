@@ -297,22 +297,31 @@ def has_placeholder(table: PluginTable) -> bool:
 
 
 def fill_stream_name(table: Mapping[str, Any], name: str) -> PluginTable:
-    """Replace `{stream}` in the options of a sink. In paths and URLs, special characters are percent-encoded."""
+    """Replace `{stream}` in the options of a sink. In paths and URLs, special characters are percent-encoded.
+
+    For Delta Lake, `~` takes the place of `%`, because its readers decode a path twice.
+    """
+    mark = "~" if table.get("plugin") == "delta" else "%"
     return {
-        option: value if option in ("secret", "key") else _fill_value(option, value, name)
+        option: value if option in ("secret", "key") else _fill_value(option, value, name, mark)
         for option, value in table.items()
     }
 
 
-def _fill_value(option: str, value: Any, name: str) -> Any:
+def name_stream_folder(sink: Mapping[str, Any], name: str) -> str:
+    """Return the name of the folder in which a sink keeps a stream."""
+    return str(fill_stream_name({"plugin": sink["plugin"], "path": PLACEHOLDER}, name)["path"])
+
+
+def _fill_value(option: str, value: Any, name: str, mark: str) -> Any:
     if isinstance(value, dict):
         return fill_stream_name(value, name)
     if isinstance(value, list):
-        return [_fill_value(option, item, name) for item in value]
+        return [_fill_value(option, item, name, mark) for item in value]
     if not isinstance(value, str) or PLACEHOLDER not in value:
         return value
     if _PATH_OPTION.fullmatch(option) or "/" in value:
-        name = _escape_path_name(name, _UNSAFE_IN_URL if option.endswith("url") else _UNSAFE_IN_PATH)
+        name = _escape_path_name(name, _UNSAFE_IN_URL if option.endswith("url") else _UNSAFE_IN_PATH).replace("%", mark)
     return value.replace(PLACEHOLDER, name)
 
 

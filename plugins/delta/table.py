@@ -8,6 +8,7 @@ the version of an application transaction, which checkpoints keep.
 import contextlib
 import datetime as dt
 import math
+import re
 import uuid
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
@@ -89,7 +90,7 @@ class _Log(msgspec.Struct):
 
 
 class DeltaLakeTable(LakeTable[Any]):
-    partitions_empty_text = False
+    metadata_folder, partitions_empty_text = LOG_FOLDER, False
     uri: str
     storage: dict[str, str] | None = None
 
@@ -104,6 +105,9 @@ class DeltaLakeTable(LakeTable[Any]):
         else:
             context.roots.resolve(f"{path}/{LOG_FOLDER}")  # the package would follow a link
             table.uri = context.roots.resolve(path).as_uri()
+        if misread := re.search(r"%[0-9A-Fa-f]{2}|\\", unquote(table.uri)):  # it would open another folder
+            reason = f"the package deltalake cannot open a folder whose path contains {misread[0]}"
+            raise Permanent(f"{path}: {reason}; choose another name", code="path")
         return table
 
     @contextlib.contextmanager

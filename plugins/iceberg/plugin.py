@@ -2,49 +2,39 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.options import OptionProblem, PluginUsage, require_package
-from plugins.files.stores.address import list_hosts, list_paths
+from collect_node.plugin.options import OptionProblem, PluginUsage
+from plugins.files.stores.address import list_hosts
 from plugins.iceberg.options import IcebergCatalog
 from plugins.iceberg.table import IcebergTable
 from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
-from plugins.lakes.table import LakeOptions, LakeSinkOptions
+from plugins.lakes.table import PLACEHOLDER, LakeOptions, LakeSinkOptions, LakeSourceOptions
 from plugins.sql.connection import list_database_files
 
 
-class IcebergOptions(LakeOptions, kw_only=True):
-    catalog: IcebergCatalog | None = None
+class _CatalogOptions(LakeOptions):
+    """Has no fields, because a struct can inherit them from only one base."""
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require_package("path", "pyiceberg", "iceberg")
+    requirement = "pyiceberg", "iceberg"
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        yield from self.catalog.find_ignored(usage) if self.catalog else ()
+        yield from catalog.find_ignored(usage) if (catalog := getattr(self, "catalog", None)) else ()
 
 
-class IcebergSinkOptions(LakeSinkOptions, kw_only=True):
+class IcebergOptions(_CatalogOptions, LakeSourceOptions, kw_only=True):
     catalog: IcebergCatalog | None = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require_package("path", "pyiceberg", "iceberg")
 
-    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        yield from super().find_ignored(usage)
-        yield from self.catalog.find_ignored(usage) if self.catalog else ()
+class IcebergSinkOptions(_CatalogOptions, LakeSinkOptions, kw_only=True):
+    catalog: IcebergCatalog | None = None
 
 
 class _CatalogAccess:
-    """Declares the file or the hosts of the catalog, besides those of the table."""
-
-    @staticmethod
-    def list_paths(options: IcebergOptions | IcebergSinkOptions) -> Sequence[str]:
-        catalog = options.catalog
-        files = () if catalog is None or catalog.is_rest else list_database_files(catalog.build_sql_options())
-        return (*list_paths(options), *files)
+    """Declares the hosts of the catalog, besides that of the table."""
 
     @staticmethod
     def list_hosts(options: IcebergOptions | IcebergSinkOptions) -> Iterable[str]:
@@ -52,13 +42,30 @@ class _CatalogAccess:
         return [*list_hosts(options), *(url for url in addresses if not url.startswith("sqlite:"))]
 
 
+def _list_catalog_files(catalog: IcebergCatalog | None) -> Sequence[str]:
+    return () if catalog is None or catalog.is_rest else list_database_files(catalog.build_sql_options())
+
+
 class IcebergSource(_CatalogAccess, LakeSource[IcebergOptions]):
-    """An Apache Iceberg table, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
+    """Apache Iceberg tables, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
 
     table_class = IcebergTable
+
+    @staticmethod
+    def list_paths(options: IcebergOptions) -> Sequence[str]:
+        return (*LakeSource.list_paths(options), *_list_catalog_files(options.catalog))
+
+    def select_table(self, name: str, path: str) -> IcebergOptions:
+        catalog = self.options.catalog
+        catalog = catalog and replace(catalog, table=catalog.table.replace(PLACEHOLDER, name))
+        return replace(self.options, path=path, catalog=catalog)
 
 
 class IcebergSink(_CatalogAccess, LakeSink[IcebergSinkOptions]):
-    """An Apache Iceberg table, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
+    """Apache Iceberg tables, in a folder or on S3. Tested against pyiceberg, SeaweedFS and its REST catalog."""
 
     table_class = IcebergTable
+
+    @staticmethod
+    def list_paths(options: IcebergSinkOptions) -> Sequence[str]:
+        return (*LakeSink.list_paths(options), *_list_catalog_files(options.catalog))

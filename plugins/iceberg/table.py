@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 
 class IcebergTable(LakeTable[Any]):
+    metadata_folder = "metadata"
     _is_imported = False
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:

@@ -2,15 +2,27 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, TypeVar
+from urllib.parse import unquote
+
+from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Columns, Permanent, ShardPlan, Source, Stream
 from plugins.files.stores import address
-from plugins.lakes.table import LakeOptions, LakeTable, Snapshot
+from plugins.files.stores.store import FileStore
+from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
 
 SHARD_BYTES, MAX_SHARDS = 64 << 20, 64
-OptionsT = TypeVar("OptionsT", bound=LakeOptions)
+OptionsT = TypeVar("OptionsT", bound=LakeSourceOptions)
+
+
+def _split_path(path: str) -> tuple[str, str]:
+    """Split a path before its last part, which follows a slash or the name of a root."""
+    path = path.rstrip("/")
+    end = (path.rfind("/") if "/" in path else path.find(":")) + 1
+    return path[:end], path[end:]
 
 
 class LakeSource(Source[OptionsT]):
@@ -21,11 +33,19 @@ class LakeSource(Source[OptionsT]):
 
     @staticmethod
     def list_paths(options: OptionsT) -> Sequence[str]:
-        return address.list_paths(options)
+        return [_split_path(path)[0] or "." if PLACEHOLDER in path else path for path in address.list_paths(options)]
 
     @staticmethod
     def list_hosts(options: OptionsT) -> Iterable[str]:
         return address.list_hosts(options)
+
+    @staticmethod
+    def has_streams(options: OptionsT) -> bool:
+        return PLACEHOLDER in options.path and not options.stream
+
+    def select_table(self, name: str, path: str) -> OptionsT:  # noqa: ARG002 -- for catalogs
+        """Return the options for one of the tables that `{stream}` stands for."""
+        return replace(self.options, path=path)
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -35,24 +55,58 @@ class LakeSource(Source[OptionsT]):
             remedy = "if its snapshot has expired, start a new run"
             raise Permanent(f"{self.options.path}: a file cannot be read ({error}); {remedy}", code="source") from None
 
-    async def _load_table(self, version: int | None = None) -> tuple[LakeTable[Any], Snapshot]:
-        table = await self.table_class.open(self.context)
+    async def _find_tables(self, path: str) -> dict[str, str]:
+        """Return the path of each table that `{stream}` matches, by the name of its stream."""
+        parent, last = _split_path(path)
+        store = await address.open_store(self.context, parent.rstrip("/") or ".")
+        with self._translate_errors(), contextlib.closing(store):
+            folders = await asyncio.to_thread(self._list_tables, store)
+        pattern = re.compile("(.+)".join(map(re.escape, last.split(PLACEHOLDER))))
+        paths = {match[1]: parent + folder for folder in folders if (match := pattern.fullmatch(folder))}
+        names = {unquote(re.sub(r"~(?=[0-9A-F]{2})", "%", label)): at for label, at in paths.items()}
+        return names if len(names) == len(paths) else paths
+
+    def _list_tables(self, store: FileStore) -> list[str]:
+        return [at for at in store.list_folders() if self.table_class.metadata_folder in store.list_folders(at)]
+
+    async def _load_table(self, stream: str, version: int | None = None) -> tuple[LakeTable[Any], Snapshot]:
+        options, name = self.options, self.options.stream or stream
+        if PLACEHOLDER in options.path:
+            if not name:
+                raise Permanent("lake tables cannot be read as one stream; remove combine_streams", code="options")
+            if name not in (paths := await self._find_tables(options.path)):
+                problem = f"{options.path}: there is no table {name!r}"
+                raise Permanent(f"{problem}; the tables are: {', '.join(paths) or 'none'}", code="source-missing")
+            options = self.select_table(name, paths[name])
+        table = await self.table_class.open(replace(self.context, options=options))
         with self._translate_errors():
             snapshot = await asyncio.to_thread(table.load, version)
         if snapshot is None:
-            remedy = "name the folder of one table, not a folder of several"
-            raise Permanent(f"{self.options.path}: there is no such table; {remedy}", code="source-missing")
+            several = f"{options.path.rstrip('/')}/{PLACEHOLDER}"
+            remedy = f"to read all tables in it, write {several}" if await self._find_tables(several) else "check path"
+            raise Permanent(f"{options.path}: there is no such table; {remedy}", code="source-missing")
         return table, snapshot
 
     async def check_connection(self) -> None:
-        await self._load_table()
+        await (self.list_streams() if self.has_streams(self.options) else self._load_table(""))
+
+    async def list_streams(self) -> list[str]:
+        if not (paths := await self._find_tables(self.options.path)):
+            remedy = "check the path. To read a single table, name its folder without / at the end"
+            raise Permanent(f"{self.options.path}: there is no table in this folder; {remedy}", code="source-missing")
+        return sorted(paths)
+
+    async def discover(self) -> list[Stream]:
+        single = self.options.stream or self.options.path.rstrip("/").rpartition("/")[2]
+        names = await self.list_streams() if self.has_streams(self.options) else [single]
+        return [await self.describe_stream(name) for name in names]
 
     async def describe_stream(self, name: str) -> Stream:
-        _, snapshot = await self._load_table()
+        _, snapshot = await self._load_table(name)
         return Stream(name=name, records=snapshot.rows, schema=snapshot.schema)
 
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- each run reads all rows
-        _, snapshot = await self._load_table()
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        _, snapshot = await self._load_table(request.stream)
         files, version, self.schema = len(snapshot.files), snapshot.version, snapshot.schema
         count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
         ends = [[version, files * number // count, 0] for number in range(count + 1)]
@@ -62,12 +116,12 @@ class LakeSource(Source[OptionsT]):
         from collect_node.plugin import arrow
         from plugins.lakes.merging import read_rows
 
-        position = context.resume
+        position, stream = context.resume, self.options.stream or context.request.stream
         version, first, skipped = position or context.shard.start
-        table, snapshot = await self._load_table(version)
+        table, snapshot = await self._load_table(stream, version)
         files, schema = sorted(snapshot.files, key=lambda file: file.name), snapshot.schema
         if position is None and not snapshot.rows:
-            yield Batch("", [], None, None, schema=schema)
+            yield Batch(stream, [], None, None, schema=schema)
         for index in range(first, context.shard.end[1]):
             tables, done = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(schema)), 0
             while True:
@@ -78,6 +132,6 @@ class LakeSource(Source[OptionsT]):
                     part = Columns(rows.slice(start, context.batch_records))
                     records = part if context.accepts_columns else part.to_json_records()
                     end = [version, index, done + start + len(part)]
-                    yield Batch("", records, position, end, bytes=part.table.nbytes, schema=schema)
+                    yield Batch(stream, records, position, end, bytes=part.table.nbytes, schema=schema)
                     position = end
                 done += len(rows)

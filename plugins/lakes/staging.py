@@ -1,6 +1,5 @@
 """Turns batches into Parquet files in the folder of a table. No reader sees them before a commit names them."""
 
-import contextlib
 import re
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,6 +22,7 @@ from plugins.lakes.state import StagedFile, StagedRows
 from plugins.lakes.table import DataFile, LakeTable
 
 _PARTITION_KINDS = (*types.INTEGER_RANGES, "boolean", "text", "date", "null")
+_NEW_PARTITION_REMEDY = "the table is partitioned by it, so name another field in `partition`, or choose a new table"
 _TIME_KINDS = ("datetime", "timestamp", "null")
 
 
@@ -32,16 +32,10 @@ def write_parquet(store: FileStore, partition: Mapping[str, Any], schema: pa.Sch
         f"{_simplify_name(name).lstrip('_')}={NULL_PARTITION if value is None else _simplify_name(value)}/"
         for name, value in partition.items()
     )
-    file = store.start_file(name := f"{''.join(folders)}part-{uuid.uuid4().hex}.parquet")
-    try:
-        with parquet_tables.write_tables(file.write, schema) as writer:
-            for table in tables:
-                writer.add(table)
-        file.finish()
-    except BaseException:
-        with contextlib.suppress(OSError):  # report the first error, not this one
-            file.discard()
-        raise
+    name = f"{''.join(folders)}part-{uuid.uuid4().hex}.parquet"
+    with store.create_file(name) as file, parquet_tables.write_tables(file.write, schema) as writer:
+        for table in tables:
+            writer.add(table)
     return name
 
 
@@ -67,6 +61,7 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
 def encode_keys(table: pa.Table, key: Sequence[str]) -> pa.ChunkedArray:
     """Return one value for each row. Two are equal if the rows agree in all columns of the key."""
     columns = [at.cast(pa.binary(16)).cast(pa.binary()) if at.type == pa.uuid() else at for at in table.select(key)]
+    columns = [pc.add(at, pa.scalar(0, at.type)) if pa.types.is_floating(at.type) else at for at in columns]  # -0 is 0
     if len(key) == 1 and not pa.types.is_nested(columns[0].type):
         return columns[0]
     parts = []
@@ -157,7 +152,8 @@ class RowBuffer:
             _refuse_rows(batch, nulls if name in key else pc.and_not(nulls, deletes), f"{name}: is null, but {reason}")
         for name, unit in self._list_partition_fields() if len(table) else ():
             if (column := self._evolution.schema.index_fields().get(name)) is None:
-                raise Permanent(f"partition: the records have no field {name!r}; check its name", code="partition")
+                remedy = "check its name" if self._table.options.partition else _NEW_PARTITION_REMEDY
+                raise Permanent(f"partition: the records have no field {name!r}; {remedy}", code="partition")
             if column.type.kind not in ((*_TIME_KINDS, *["date"] * (unit != "hour")) if unit else _PARTITION_KINDS):
                 wanted = f"a time, so it has no {unit}" if unit else "an integer, a boolean, a text or a date"
                 remedy = f'choose another field or a part of a time, such as "{name}:month", or set `types`'

@@ -12,7 +12,15 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, report_ignored
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginOptions,
+    PluginUsage,
+    about,
+    report_ignored,
+    require_package,
+)
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import FileStore
@@ -22,7 +30,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
-DELETED_AT = "_deleted_at"
+DELETED_AT, PLACEHOLDER = "_deleted_at", "{stream}"
 MAX_DECIMAL_DIGITS = 38
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
 
@@ -31,20 +39,35 @@ class LakeOptions(PluginOptions, kw_only=True):
     path: Annotated[
         str,
         about(
-            "The folder of the table, below a root or as `s3://bucket/folder`. `{stream}` stands for the name of the "
-            "stream.",
+            "The folder of the table, below a root or as `s3://bucket/folder`. For several tables, `{stream}` stands "
+            "for the name of each.",
             "lake/orders",
         ),
     ]
     s3: S3 | None = None
     schemes: ClassVar[tuple[str, ...]] = ("s3",)
+    requirement: ClassVar[tuple[str, str]]
+    """The package of the format, and its extra."""
 
     def __post_init__(self) -> None:
         check_address(self.path, self.schemes)
         check_store(self)
+        require_package("path", *self.requirement)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         return find_ignored_access(self)
+
+
+class LakeSourceOptions(LakeOptions, kw_only=True):
+    stream: Annotated[
+        str, about("A label for the records. If `path` has `{stream}`, only this table is read.", "orders")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if PLACEHOLDER in self.path.rstrip("/").rpartition("/")[0] or self.path.count(PLACEHOLDER) > 1:
+            remedy = "write it like lake/{stream}"
+            raise InvalidOption("path", "can have {stream} only once, in its last part", remedy=remedy)
 
 
 class LakeSinkOptions(LakeOptions, kw_only=True):
@@ -172,6 +195,7 @@ class LakeTable(ABC, Generic[OptionsT]):
     """One table, which may not exist yet. Methods raise `Permanent`, `Retryable` or OSError.
 
     Attributes:
+        metadata_folder: The folder that every table of the format has.
         partitions_empty_text: The format can tell an empty text from null in a partition value.
         options: Those of the plugin, with the name of the stream in place of `{stream}`.
         store: The folder `path`.
@@ -179,6 +203,7 @@ class LakeTable(ABC, Generic[OptionsT]):
 
     """
 
+    metadata_folder: ClassVar[str]
     partitions_empty_text: ClassVar[bool] = True
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
@@ -195,9 +220,9 @@ class LakeTable(ABC, Generic[OptionsT]):
         """Return the type in which the format stores a type. `load` must report the same one.
 
         Default: signed integers, microseconds, and text for what few query engines have. It calls itself for the parts
-        of nested types.
+        of nested types. A struct is text if it has no fields, or two whose names differ only in case.
         """
-        if source.children:
+        if source.children and len({child.name.lower() for child in source.children}) == len(source.children):
             children = tuple(Field(child.name, cls.choose_type(child.type)) for child in source.children)
             children = tuple(Field(at.name, types.TEXT) if at.type == types.NULL else at for at in children)
             return Type(source.kind, children=children)

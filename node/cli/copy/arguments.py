@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
-from node.cli.copy.files import detect_member_format
+from node.cli.copy.files import detect_lake_format, detect_member_format
 from node.cli.failures import UsageError
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
@@ -22,7 +22,7 @@ from node.spec import addresses
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.plugins import KINDS
-from node.spec.streams import PLACEHOLDER, fill_stream_name, is_stream_pattern
+from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
 
@@ -56,16 +56,26 @@ class CopyArguments:
     keep_slot: bool = False
 
     def __post_init__(self) -> None:
-        """Turn `delta:PATH`, and the folder of an existing Delta table, into a path with a format."""
+        """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""
         for role in ("source", "sink"):
             named, address = addresses.split_lake_format(getattr(self, role))
             given = getattr(self, f"{role}_format")
             if named and given not in ("", named):
                 raise UsageError(f"{role}: the address says {named}, but the format is {given}; change one of them")
-            if os.path.isdir(f"{os.path.expanduser(address)}/_delta_log"):  # noqa: PTH111, PTH112 -- never raise
-                named, address = named or "delta", address.rstrip("/")
+            if actual := detect_lake_format(address):
+                if (named or given) in {*addresses.LAKE_FORMATS} - {actual}:
+                    raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
+                named, address = actual, address.rstrip("/")
+            elif role == "source" and (given or named) in addresses.LAKE_FORMATS and _is_lake_folder(address):
+                address = f"{address.rstrip('/')}/{PLACEHOLDER}"
             object.__setattr__(self, role, address)
             object.__setattr__(self, f"{role}_format", given or named)
+
+
+def _is_lake_folder(address: str) -> bool:
+    """Check whether an address that is not a local table names a folder of tables."""
+    is_folder = address.endswith("/") or os.path.isdir(os.path.expanduser(address))  # noqa: PTH111, PTH112 -- never raise
+    return is_folder and PLACEHOLDER not in address
 
 
 @dataclass(kw_only=True)
@@ -226,7 +236,7 @@ def _name_source(address: str) -> str:
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
         address = os.path.abspath(get_fixed_prefix(address))  # noqa: PTH100 -- links keep their names
-    name = address.rstrip("/").rpartition("/")[2]
+    name = address.removesuffix(PLACEHOLDER).rstrip("/").rpartition("/")[2]
     return name[: len(name) - len("".join(addresses.split_suffix(name)))] or "data"
 
 
@@ -242,6 +252,8 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         option = "sheet"
     elif source["plugin"] == "excel":
         source["sheet"] = ""
+    elif source["plugin"] in addresses.LAKE_FORMATS and PLACEHOLDER in source["path"]:
+        option = "stream"
     if option is None or arguments.query:
         if len(tables) > 1 or any(map(is_stream_pattern, tables)):
             raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
@@ -297,7 +309,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         sink |= {"schema": schema, option: rest} if dot and option == "table" and "url" in sink else {option: name}
     elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
         if PLACEHOLDER not in address:
-            folder = name if PLACEHOLDER in name else fill_stream_name({"path": PLACEHOLDER}, name)["path"]
+            folder = name if PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
     elif arguments.sink_table and sink["plugin"] != "redis":
         raise UsageError("--sink-table needs a database or a folder as the sink")

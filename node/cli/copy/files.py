@@ -87,6 +87,13 @@ def find_target(path: object) -> Path | None:
     return Path(_WORK_PATH.sub(r"/\g<name>", str(local))) if local and _WORK_PATH.search(str(local)) else None
 
 
+def detect_lake_format(path: str) -> str:
+    """Return the format of the lake table in a local folder; "" if it is none."""
+    folder = glob.escape(os.path.expanduser(path))  # noqa: PTH111 -- never raises
+    signs = {"delta": "_delta_log/", "iceberg": "metadata/*.metadata.json"}
+    return next((name for name, sign in signs.items() if path and glob.glob(f"{folder}/{sign}")), "")  # noqa: PTH207
+
+
 def describe_source_files(path: object) -> str:
     """Return a digest that changes when a local source file is added, removed or changed; "" for other sources."""
     if (local := to_local_path(path)) is None:

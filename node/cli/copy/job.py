@@ -28,7 +28,7 @@ from node.spec import addresses
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
-from node.spec.streams import PLACEHOLDER, fill_stream_name
+from node.spec.streams import PLACEHOLDER, name_stream_folder
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 
@@ -247,17 +247,19 @@ def _choose_shards(table: Table) -> int | None:
 def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
     """Digest what is copied. It is the same for one table and for all, as long as each keeps its name in the sink."""
     source: dict[str, Any] = task.spec.source
-    table = source.get("table") or source.get("collection") or PLACEHOLDER
+    is_lake = PLACEHOLDER in str(source.get("path"))
+    table = source.get("table") or source.get("collection") or (is_lake and source.get("stream")) or PLACEHOLDER
     names = [sink.get("table") or sink.get("collection") or str(sink.get("path")) for sink in task.spec.sink]
-    is_renamed = source["plugin"] in TABLE_OPTIONS and not all(_keeps_name(table, str(name)) for name in names)
+    keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
+    is_renamed = (is_lake or source["plugin"] in TABLE_OPTIONS) and not keeps_names
     selection = [source.get(option) for option in ("query", "params", "body")]
     place = "-" if piped else locate_endpoint(source)
     return files.hash_value([place, selection, task.spec.range, [table, names] if is_renamed else None])
 
 
-def _keeps_name(table: str, destination: str) -> bool:
+def _keeps_name(table: str, destination: str, sink: Table) -> bool:
     """Check whether a table or folder is named after the source table. Single files have their own receipts."""
-    folder = table if table == PLACEHOLDER else fill_stream_name({"path": PLACEHOLDER}, table)["path"]
+    folder = table if table == PLACEHOLDER else name_stream_folder(sink, table)
     return destination == table or destination.endswith(f"/{folder}") or bool(files.find_target(destination))
 
 

@@ -74,15 +74,21 @@ class FileStore(Protocol):
 
     def write_new_file(self, name: str, data: bytes) -> str:
         """Write a file under a name that nobody else uses, for `move_file`, and return the name."""
+        with self.create_file(name) as file:
+            file.write(data)
+        return name
+
+    @contextlib.contextmanager
+    def create_file(self, name: str) -> Iterator[NewFile]:
+        """Start a file. It is finished at the end of the block, or discarded after an error."""
         file = self.start_file(name)
         try:
-            file.write(data)
+            yield file
             file.finish()
         except BaseException:
             with contextlib.suppress(OSError):  # report the first error, not this one
                 file.discard()
             raise
-        return name
 
     def start_file(self, name: str) -> NewFile: ...
     def open_file(self, name: str) -> IO[bytes]: ...

@@ -139,13 +139,8 @@ class OutputFolder:
         parts = [log.locate_part(self.store, part) or part.file for run in runs for part in run.parts]
         columns = self.unify_columns([run.columns for run in runs])
         name = f".{self.single_file}.{log.sequence}.{secrets.token_hex(8)}.tmp"
-        file = self.parent_store.start_file(name)
-        try:
+        with self.parent_store.create_file(name) as file:
             self.join_parts(parts, file, columns)
-            file.finish()
-        except BaseException:
-            file.discard()
-            raise
         return name
 
     def _apply_version(

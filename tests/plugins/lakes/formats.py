@@ -38,9 +38,9 @@ def read_iceberg(root: Path, name: str) -> pa.Table:
     if not (root / name / "metadata/version-hint.text").exists():
         return pa.table({})
     scan = StaticTable.from_metadata(str(root / name)).scan()
-    if not re.search("list<.*struct<", str(scan.projection())):
+    if not re.search("(list|map)<.*struct<", str(scan.projection())):
         return scan.to_arrow()
-    # pyiceberg turns a null list of structs into an empty list
+    # pyiceberg turns a null list or map of structs into an empty one
     files = [task.file.file_path.removeprefix("file://") for task in scan.plan_files()]
     return pa.concat_tables(pq.ParquetFile(file).read() for file in files)
 

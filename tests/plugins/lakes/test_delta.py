@@ -2,6 +2,7 @@
 
 import datetime as dt
 import json
+import shutil
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -127,3 +128,11 @@ async def test_a_log_cannot_lead_out_of_the_table(lake: Lake) -> None:
     log.write_text("{")
     error = await check_failure(DeltaSource, DeltaSourceOptions(path="t"), roots=FolderRoots(lake.root))
     assert "cannot be read" in str(error)
+
+
+@pytest.mark.parametrize("path", ["%2E%2E%2Ft", "..\\t"])
+async def test_a_path_cannot_lead_the_package_out_of_the_root(lake: Lake, path: str) -> None:
+    await lake.load([{"id": 1}])
+    shutil.copytree(lake.root / "t", lake.root / "root" / path)
+    error = await check_failure(DeltaSource, DeltaSourceOptions(path=path), roots=FolderRoots(lake.root / "root"))
+    assert "choose another name" in str(error)

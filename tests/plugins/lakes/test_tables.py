@@ -27,7 +27,16 @@ from collect_node.plugin import (
 from collect_node.plugin.arrow import from_arrow_type, list_json_values
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
-from collect_node.plugin.testing import TASK_ID, FolderRoots, SinkTarget, check_sink, check_source, make_records
+from collect_node.plugin.testing import (
+    TASK_ID,
+    FolderRoots,
+    SinkTarget,
+    check_failure,
+    check_sink,
+    check_source,
+    make_context,
+    make_records,
+)
 from collect_node.plugin.values import convert_value, to_json_value
 from plugins.lakes import merging
 from plugins.lakes.sink import LakeSink
@@ -124,6 +133,34 @@ async def test_a_full_run_finds_deleted_rows(lake: Lake, on_delete: str, ids: li
         await lake.load([{"id": at} for at in run], replaces=True, options={"on_delete": on_delete}, **UPSERT)
     assert [row["id"] for row in lake.read_rows()] == ids
     assert [row["id"] for row in lake.read_rows() if row.get("_deleted_at")] == [1] * (on_delete == "soft_delete")
+
+
+async def test_both_zeros_are_one_key(lake: Lake) -> None:
+    for zero in (0.0, -0.0):
+        await lake.load([{"id": zero, "v": str(zero)}], schema=build_schema(id="float64", v="text"), **UPSERT)
+    assert lake.read_rows() == [{"id": 0, "v": "-0.0"}]
+
+
+async def test_a_struct_whose_fields_differ_in_case_is_text(lake: Lake) -> None:
+    await lake.load([{"id": 1, "v": {"a": 1, "A": 2}}], schema=build_schema(id="int64", v="struct<a: int8, A: int8>"))
+    assert lake.read_rows() == [{"id": 1, "v": '{"a":1,"A":2}'}]
+
+
+async def test_the_source_reads_the_tables_of_a_folder(lake: Lake) -> None:
+    for name in ("lake/raw_a", "lake/raw_b c", "lake/other"):
+        await lake.load([{"id": name}], options={"name": name})
+    (lake.root / "lake/raw_files").mkdir()
+    options, roots = {"path": "lake/raw_{stream}"}, FolderRoots(lake.root)
+    source = lake.kind.source()
+    await source.initialize(make_context(msgspec.convert(options, source.Options), roots=roots))
+    assert [(stream.name, stream.records) for stream in await source.discover()] == [("a", 1), ("b c", 1)]
+    single = msgspec.convert(options | {"stream": "b c"}, source.Options)
+    await check_source(lake.kind.source, single, roots=roots, expected=[{"id": "lake/raw_b c"}])
+    for wrong, remedy in (
+        (options | {"stream": "c"}, "the tables are: a, b c"),
+        ({"path": "lake"}, "write lake/{stream}"),
+    ):
+        assert remedy in str(await check_failure(lake.kind.source, msgspec.convert(wrong, source.Options), roots=roots))
 
 
 async def test_a_frozen_publisher_cannot_commit_again(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,15 +1,18 @@
-"""`collect copy` and `collect diff` with Delta Lake tables, judged by the package deltalake and by psql."""
+"""`collect copy` and `collect diff` with lake tables, judged by deltalake, pyiceberg, SQLite and psql."""
 
+import contextlib
+import sqlite3
 import subprocess
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
 from tests.node.cli.copy.conftest import COMMAND, run_copy
 from tests.node.cli.copy.test_follow import follow_source, wait_for
 from tests.node.cli.copy.test_servers import create_database, run_psql
-from tests.plugins.lakes.formats import read_delta
+from tests.plugins.lakes.formats import FORMATS, read_delta
 
 SHOP = """
     CREATE TABLE notes (id int PRIMARY KEY, n numeric, body text, at timestamptz DEFAULT now(), tag uuid, extra jsonb);
@@ -54,24 +57,45 @@ def test_plain_files_are_not_written_into_a_table(lake_format: str) -> None:
     assert set(Path("lake").rglob("*")) == before
 
 
-def test_a_database_is_copied_and_mirrored(postgresql_logical: str) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("lake_format", FORMATS)
+def test_several_tables_go_into_a_folder_and_back(lake_format: str) -> None:
+    odd, lake = "Order Details/é.%20", f"{lake_format}:lake"
+    with contextlib.closing(sqlite3.connect("in.db")) as db:
+        db.executescript(f'CREATE TABLE a (id INT); CREATE TABLE "{odd}" (id INT); INSERT INTO "{odd}" VALUES (7)')
+    for arguments in (("in.db", lake), (lake, "out.db")):
+        assert (result := run_copy(*arguments)).returncode == 0, result.stderr
+    [folder] = Path("lake").glob("Order*")
+    assert FORMATS[lake_format].read(Path.cwd(), str(folder)).to_pylist() == [{"id": 7}]
+    with contextlib.closing(sqlite3.connect("out.db")) as db:
+        assert db.execute(f'SELECT id FROM a UNION ALL SELECT id FROM "{odd}"').fetchall() == [(7,)]
+    assert run_copy(lake, "-", "--table", odd).stdout == run_copy(str(folder), "-").stdout == '{"id":7}\n'
+    [other] = FORMATS.keys() - {lake_format}
+    assert f"is a table of the format {lake_format}" in run_copy("in.db", f"{other}:lake/a").stderr
+
+
+@pytest.mark.parametrize("lake_format", FORMATS)
+def test_a_database_is_copied_and_mirrored(postgresql_logical: str, lake_format: str) -> None:
     shop = create_database(postgresql_logical, SHOP)
 
+    def read_table(name: str) -> pa.Table:
+        return FORMATS[lake_format].read(Path.cwd(), name)
+
     def is_equal(lake: str) -> bool:
-        notes = read_delta(Path(lake), "notes").to_pylist()
+        notes = read_table(f"{lake}/notes").to_pylist()
         rows = [f"{row['id']}|{row['n']}|{row['body']}" for row in sorted(notes, key=lambda row: row["id"])]
-        tags = [str(row["id"]) for row in read_delta(Path(lake), "tags").to_pylist()]
+        tags = [str(row["id"]) for row in read_table(f"{lake}/tags").to_pylist()]
         return rows + tags == run_psql(shop, "SELECT id, n, body FROM notes ORDER BY id; SELECT * FROM tags")
 
-    assert (result := run_copy(shop, "delta:copy")).returncode == 0, result.stderr
+    assert (result := run_copy(shop, f"{lake_format}:copy")).returncode == 0, result.stderr
     assert is_equal("copy")
-    assert read_delta(Path("copy"), "nothing").column_names == ["id"]
-    assert (result := run_diff(shop, "delta:copy")).returncode == 0, result.stdout + result.stderr
-    with follow_source(shop, "delta:mirror"):
+    assert read_table("copy/nothing").column_names == ["id"]
+    assert (result := run_diff(shop, f"{lake_format}:copy")).returncode == 0, result.stdout + result.stderr
+    with follow_source(shop, f"{lake_format}:mirror"):
         wait_for(lambda: is_equal("mirror"))
         run_psql(shop, CHANGES)
         wait_for(lambda: is_equal("mirror"))
         run_psql(shop, "ALTER TABLE notes DROP tag, ADD more int DEFAULT 1")
-        wait_for(lambda: read_delta(Path("mirror"), "notes").column_names[-3:] == ["at", "extra", "more"])
+        wait_for(lambda: read_table("mirror/notes").column_names[-3:] == ["at", "extra", "more"])
     assert is_equal("mirror")
-    assert (result := run_diff(shop, "delta:mirror")).returncode == 0, result.stdout + result.stderr
+    assert (result := run_diff(shop, f"{lake_format}:mirror")).returncode == 0, result.stdout + result.stderr
