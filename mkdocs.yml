@@ -105,6 +105,7 @@ nav:
           - Redis: plugins/redis.md
           - RabbitMQ: plugins/rabbitmq.md
           - Web sites and feeds: plugins/web.md
+          - Logins, JavaScript and downloads: plugins/web-sessions.md
           - Singer, Airbyte and programs: plugins/programs.md
           - The fields transform: plugins/fields.md
           - The schema transform: plugins/schema.md

@@ -168,7 +168,8 @@ class RowChecker:
         while pending:
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
             repeats = rows.plugins.captures_changes and not all(at.has_changed for at in pending.values())
-            if samples >= (SAMPLES * (CATCH_UPS if repeats else 1) if is_cheap else 1 + 3 * is_busy):
+            cheap_samples = SAMPLES * (CATCH_UPS if repeats else 1)
+            if samples >= (cheap_samples if is_cheap else 1 + 3 * is_busy):
                 return
             if rows.plugins.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run

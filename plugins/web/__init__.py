@@ -5,7 +5,12 @@
     urls      the normal form of each URL, and which URLs belong to a crawl
     frontier  which URLs are known and which are next; survives the death of a node
     losses    compares a crawl with the last published one, so that a partial crawl never replaces it
-    visitor   requests pages politely: robots.txt, delays, validators
+    visitor   fetches a page, with the help of the next five modules
+    client    sends requests politely: robots.txt, delays, cookies
+    login     logs in with a form, and again when the session expires
+    browser   runs the JavaScript of a page in Chromium
+    parameters  removes session ids from links
+    downloads  stores the files that records link to
     page      takes fields and links out of a page or a sitemap
     feed      RSS and Atom
 

@@ -14,10 +14,11 @@ changed, or after a crawl by version 1.0.0. The positions then come from `replac
 """
 
 import asyncio
+import contextlib
 import hashlib
 import time
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -38,6 +39,7 @@ from collect_node.plugin import (
     Source,
 )
 from collect_node.plurals import format_count
+from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import RECORDED_KINDS, SEGMENT_TTL, CrawlResult, Frontier
@@ -68,14 +70,19 @@ class CrawlSource(Source[CrawlOptions]):
     limits_own_rate = True
     deterministic = False
     operational_options = frozenset(
-        {"concurrency", "delay", "headers", "max_bytes", "max_lost_pages", "timeout", "user_agent"}
+        {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "timeout", "user_agent"}
     )
     tracks_changes = True
 
     @staticmethod
     def list_hosts(options: CrawlOptions) -> list[str]:
-        """List only `urls`: secrets are in `headers`, which no other hosts get."""
-        return options.urls
+        """List the hosts that get secrets. Those of the option `hosts` get none."""
+        store = list_hosts(options.download) if options.download else []
+        return [*options.urls, *([options.login.url] if options.login else []), *store]
+
+    @staticmethod
+    def list_paths(options: CrawlOptions) -> Sequence[str]:
+        return list_paths(options.download) if options.download else ()
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -86,7 +93,7 @@ class CrawlSource(Source[CrawlOptions]):
 
     async def warm_up(self) -> None:
         for seeds in list(self._seeds.values())[:MAX_WARM_SITES]:
-            await PageFetcher(self.context, seeds).warm_up(seeds[0])
+            await PageFetcher(self.context, seeds).client.warm_up(seeds[0])
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Plan a shard for each site. Its `end` carries the name of this crawl and a reference to the last one."""
@@ -97,8 +104,14 @@ class CrawlSource(Source[CrawlOptions]):
             for key, seeds in self._seeds.items()
         ]
 
-    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        return _Crawl(self.context, self._seeds[context.shard.key]).read_batches(context)
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        seeds = self._seeds[context.shard.key]
+        async with (
+            contextlib.aclosing(PageFetcher(self.context, seeds)) as visitor,
+            contextlib.aclosing(_Crawl(self.context, seeds, visitor).read_batches(context)) as batches,
+        ):
+            async for batch in batches:
+                yield batch
 
 
 def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:
@@ -134,13 +147,13 @@ class _PendingBatch(msgspec.Struct):
 
 
 class _Crawl:
-    def __init__(self, context: PluginContext, seeds: Sequence[str]) -> None:
+    def __init__(self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher) -> None:
         options: CrawlOptions = context.options
         self._options, self._cache, self._seeds = options, context.cache, seeds
         sites = {*map(get_site, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
         self._scope = CrawlScope(sites, options.include, options.exclude)
         self._frontier = Frontier(context.cache)
-        self._visitor = PageFetcher(context, seeds)
+        self._visitor = visitor
         self._visits: deque[_Visit] = deque()
         self._redirects: dict[str, list[str]] = {}
         self._originals: dict[str, CrawlResult] = {}
@@ -148,12 +161,10 @@ class _Crawl:
         self._last_results: CrawlResults | None = {}
         """The results of the last published crawl. None: there was one, but its results are no longer stored."""
         self._pending = _PendingBatch()
-        self._cache_prefix = _hash_value(
-            [WebPage.__struct_fields__, options.fields, options.headers, options.user_agent]
-        )
+        self._cache_prefix = _hash_value([WebPage.__struct_fields__, options.fields, *visitor.variant])
         """The prefix of the cache keys. It covers everything that affects what is extracted from a page."""
 
-    async def read_batches(self, context: CollectContext) -> AsyncIterator[Batch]:
+    async def read_batches(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position = context.resume
         name, last = context.shard.end or (None, None)
         if isinstance(last, str):
@@ -417,7 +428,8 @@ class _Crawl:
 
     async def _flush_batch(self, start: Position) -> Batch:
         pending, self._pending = self._pending, _PendingBatch()
-        size, self._visitor.bytes = max(self._visitor.bytes, pending.size), 0
+        pending.rejected += await self._visitor.add_files(pending.records)
+        size, self._visitor.client.bytes = max(self._visitor.client.bytes, pending.size), 0
         await self._cache.put("page", pending.changed, ttl=VALIDATOR_TTL)
         end = await self._frontier.save_position()
         return Batch(self._options.stream, pending.records, start, end, size, pending.rejected, pending.dropped)

@@ -12,7 +12,15 @@ from collect_node.plugin.options import InvalidOption, check_hosts
 
 MAX_URL_LENGTH = 2048
 """Characters of a URL, as in the sitemap protocol."""
-_TRACKING = ("utm_", "gclid=", "fbclid=")
+_TRACKING = re.compile(
+    r"utm_|mtm_|pk_(?:campaign|kwd)=|aspsessionid"
+    r"|(?:[dg]clid|[gw]braid|fbclid|msclkid|ttclid|twclid|yclid|igshid|srsltid|mc_[ce]id|_ga|_gl|_hs(?:enc|mi)"
+    r"|phpsessid|jsessionid|oscsid|zenid|cfid|cftoken)=",
+    re.IGNORECASE,
+)
+"""Parameters that identify a visit or a session, and never select content. See also `parameters`."""
+_PATH_SESSION = re.compile(r";jsessionid=[^/;]*", re.IGNORECASE)
+_LOGOUT = re.compile(r"[/=_](?:log|sign)[-_]?(?:out|off)(?:\.\w+)?/?(?:[?;&]|$)", re.IGNORECASE)
 _match_plain_path = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
 """A path that has only one spelling. Most links are such paths, and parsing them would take most of a crawl's time."""
 _LOGIN = re.compile(
@@ -30,8 +38,9 @@ def normalize_url(link: str, base: str = "") -> str | None:
         if url.scheme not in ("http", "https") or not url.raw_host or "@" in url.raw_authority:
             return None
         normalize_host(url.raw_host)
-        query = "&".join(part for part in url.raw_query_string.split("&") if not part.startswith(_TRACKING))
-        text = f"{url.scheme}://{url.host_port_subcomponent}{url.raw_path}{'?' if query else ''}{query}"
+        query = "&".join(part for part in url.raw_query_string.split("&") if not _TRACKING.match(part))
+        path = _PATH_SESSION.sub("", url.raw_path)
+        text = f"{url.scheme}://{url.host_port_subcomponent}{path}{'?' if query else ''}{query}"
     except ValueError:
         return None
     return text if len(text) <= MAX_URL_LENGTH else None
@@ -65,6 +74,10 @@ def get_site(url: str) -> str:
 
 def is_login_url(url: str) -> bool:
     return _LOGIN.match(url) is not None
+
+
+def is_logout_url(url: str) -> bool:
+    return _LOGOUT.search(url) is not None
 
 
 def check_web_url(field: str, url: str) -> None:

@@ -1,0 +1,297 @@
+"""Sends the requests of a crawl politely: obeys robots.txt, respects delays and limits, and keeps cookies.
+
+Pages, logins, downloads and the requests of the browser all go through here. It does not use `plugins.http.fetch`,
+because a caller must see the headers before it reads a body: a crawl finds links to videos and archives.
+"""
+
+import asyncio
+import copy
+import ipaddress
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from string import punctuation
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from yarl import URL
+
+from collect_node.plugin import Permanent, PluginContext, Retryable
+from plugins.http.answer import MAX_WAIT_SECONDS, parse_retry_after
+from plugins.http.client import HttpClient
+from plugins.http.echo import EchoFilter
+from plugins.http.fetch import (
+    REDIRECT_STATUSES,
+    HttpRequest,
+    is_same_origin,
+    limit_response_size,
+    read_body,
+    resolve_redirect,
+    translate_http_errors,
+)
+from plugins.http.session import require_session, throttle_request
+from plugins.masking import mask_text
+from plugins.web.options import CrawlOptions
+from plugins.web.urls import get_origin
+
+if TYPE_CHECKING:
+    import aiohttp
+    from multidict import MultiMapping
+
+ROBOTS_TTL = 600.0
+"""Seconds for which a robots.txt is cached."""
+MAX_SHORT_WAIT = 30.0
+"""Seconds. If a server asks for a longer wait, the shard ends its attempt and frees its worker."""
+MAX_WAITS = 5
+"""The most short waits for one request."""
+MAX_HOPS = 10
+"""The most redirects in a row. A login through another server takes more than an ordinary request."""
+FORBIDDEN_REASON = "robots.txt forbids it"
+
+Result = TypeVar("Result")
+ReadResponse = Callable[[HttpRequest, "aiohttp.ClientResponse"], Awaitable[Result]]
+
+
+class SiteRequest(msgspec.Struct, frozen=True):
+    """`is_anonymous`: without cookies and the headers of the task. `referrer`: the page that causes it, if any."""
+
+    url: str
+    headers: Mapping[str, str] = {}
+    method: str = "GET"
+    body: bytes | None = None
+    obeys_robots: bool = True
+    is_anonymous: bool = False
+    referrer: str = ""
+
+
+class SiteResponse(NamedTuple):
+    """A response with a status below 500. Bound secrets are masked in its body."""
+
+    url: str
+    status: int
+    headers: "MultiMapping[str]"
+    body: bytes = b""
+    charset: str | None = None
+
+    @property
+    def is_html(self) -> bool:
+        return "html" in self.headers.get("Content-Type", "text/html").lower()
+
+
+class _Server:
+    """`robots`: its rules; None: everything is allowed. `next_request_at`: by the monotonic clock."""
+
+    def __init__(self, options: CrawlOptions) -> None:
+        self.semaphore = asyncio.Semaphore(options.concurrency)
+        self.lock = asyncio.Lock()
+        self.rules_loaded = not options.robots
+        self.robots: Any = None
+        self.delay = options.delay
+        self.next_request_at = 0.0
+        self.is_private: bool | None = None
+
+    async def wait_for_delay(self) -> None:
+        if self.next_request_at:
+            async with self.lock:
+                while (left := self.next_request_at - time.monotonic()) > 0:
+                    await asyncio.sleep(left)
+        if self.delay:
+            self.next_request_at = time.monotonic() + self.delay
+
+
+class SiteClient:
+    """`seeds`: only their servers get the headers of the task. `bytes`: the size of all bodies so far."""
+
+    def __init__(self, context: PluginContext, seeds: Iterable[str]) -> None:
+        import aiohttp
+
+        self.context, self._session = context, require_session(context)
+        self.options: CrawlOptions = context.options
+        self._timeout = aiohttp.ClientTimeout(total=self.options.timeout)
+        self._part_timeout = aiohttp.ClientTimeout(sock_connect=self.options.timeout, sock_read=self.options.timeout)
+        self.trusted = set(map(get_origin, seeds))
+        self._servers: defaultdict[str, _Server] = defaultdict(lambda: _Server(self.options))
+        self.echoes = EchoFilter(context)
+        self.cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
+        self.bytes = 0
+
+    def fork_session(self) -> "SiteClient":
+        """Return a client with the same limits and no cookies."""
+        fork = copy.copy(self)
+        fork.cookies = type(self.cookies)(unsafe=True, quote_cookie=False)
+        return fork
+
+    async def send_request(self, request: SiteRequest, read: ReadResponse[Result], *, is_large: bool = False) -> Result:
+        """Send one request, and return what `read` makes of the response. It waits briefly if the server asks for it.
+
+        `is_large`: the option `timeout` applies to each part of the body, and not to all of it.
+
+        Raises:
+            Permanent: With the code "robots" if robots.txt forbids the URL, or "network" if the node's rules do.
+            Retryable: The server cannot answer now.
+
+        """
+        server = self._servers[get_origin(request.url)]
+        if request.referrer:
+            await self._refuse_private_target(request)
+        async with server.semaphore:
+            for _ in range(MAX_WAITS):
+                try:
+                    return await self._send_if_allowed(server, request, read, is_large=is_large)
+                except Retryable as error:
+                    failure = error
+                    wait = 1.0 if error.after is None else error.after
+                    if error.give_up_after is None or wait > MAX_SHORT_WAIT:
+                        break
+                    server.next_request_at = max(server.next_request_at, time.monotonic() + wait)
+        raise failure
+
+    async def follow_redirects(
+        self, request: SiteRequest, read: ReadResponse[SiteResponse] | None = None, *, is_large: bool = False
+    ) -> SiteResponse:
+        """Send a request and follow its redirects, as a browser does. `read`: default `read_response`.
+
+        A body never goes to another origin. Neither do the headers of the request, or the credentials of one that a
+        page has caused, because the page would read the answer as its own.
+        """
+        for _ in range(MAX_HOPS):
+            response = await self.send_request(request, read or self.read_response, is_large=is_large)
+            if response.status not in REDIRECT_STATUSES or "Location" not in response.headers:
+                return response
+            request = _redirect_request(request, response.status, self.read_location(response))
+        raise Permanent(f"{request.url.partition('?')[0]}: more than {MAX_HOPS} redirects", code="redirects")
+
+    async def read_response(self, request: HttpRequest, response: "aiohttp.ClientResponse") -> SiteResponse:
+        """Read a whole response, up to the option `max_bytes`."""
+        body = await read_body(response, limit_response_size(request, self.context))
+        body = await self.echoes.mask_success_body(body, self.echoes.bound_secrets)
+        self.bytes += len(body)
+        return SiteResponse(str(request.url), response.status, response.headers, body, response.charset)
+
+    def read_location(self, response: SiteResponse) -> str:
+        """Return the target of a redirect as the server has written it, without bound secrets."""
+        target = quote(response.headers.get("Location", ""), punctuation, errors="surrogateescape")
+        return mask_text(target, self.echoes.bound_secrets)
+
+    def list_cookies(self, url: str) -> dict[str, str]:
+        """Return the cookies for a URL, with their values as they are sent."""
+        cookies = self.cookies.filter_cookies(URL(url, encoded=True)) if len(self.cookies) else {}
+        return {name: morsel.coded_value for name, morsel in cookies.items()}
+
+    async def warm_up(self, url: str) -> None:
+        if self.options.robots:
+            await self._load_robots_rules(self._servers[get_origin(url)], get_origin(url))
+        await HttpClient(self.context, None).warm_up(URL(url, encoded=True))
+
+    async def _send_if_allowed(
+        self, server: _Server, request: SiteRequest, read: ReadResponse[Result], *, is_large: bool
+    ) -> Result:
+        if not server.rules_loaded:
+            await self._load_robots_rules(server, get_origin(request.url))
+        robots = server.robots if request.obeys_robots else None
+        if robots is not None and not robots.can_fetch(request.url, self.options.user_agent):
+            raise Permanent(f"{request.url.partition('?')[0]}: {FORBIDDEN_REASON}", code="robots")
+        async with throttle_request(self.context, server.wait_for_delay) as report_status:
+            self.context.metrics.count("requests")
+            built, cookies = self._build_request(request), self.cookies
+            with translate_http_errors(built):
+                async with self._session.request(
+                    built.method, built.url, headers=built.headers, data=request.body, allow_redirects=False,
+                    timeout=self._part_timeout if is_large else self._timeout,
+                ) as response:  # fmt: skip
+                    report_status(response.status)
+                    if "Set-Cookie" in response.headers and not request.is_anonymous:
+                        cookies.update_cookies_from_headers(response.headers.getall("Set-Cookie"), built.url)
+                    self._check_status(built, response.status, response.headers)
+                    return await read(built, response)
+
+    def _build_request(self, request: SiteRequest) -> HttpRequest:
+        options = self.options
+        own = options.headers if get_origin(request.url) in self.trusted and not request.is_anonymous else {}
+        headers = {"User-Agent": options.user_agent, **own, **request.headers}
+        if not request.is_anonymous and (cookies := self.list_cookies(request.url)):
+            header = ";".join(headers.pop(name) for name in [*headers] if name.lower() == "cookie")
+            pairs = (pair.strip().partition("=") for pair in header.split(";") if pair.strip())
+            merged = {name: value for name, _, value in pairs} | cookies
+            headers["Cookie"] = "; ".join(f"{name}={value}" for name, value in merged.items())
+        return HttpRequest(
+            method=request.method,
+            url=URL(request.url, encoded=True),
+            headers=headers,
+            timeout=options.timeout,
+            max_bytes=options.max_bytes,
+        )
+
+    async def _refuse_private_target(self, request: SiteRequest) -> None:
+        """Keep a public page from using the private addresses that the node may reach for other tasks.
+
+        Browsers have the same rule; see the W3C draft "Private Network Access".
+        """
+        if get_origin(request.url) in (get_origin(request.referrer), *self.trusted):
+            return
+        if await self._is_private(request.url) and not await self._is_private(request.referrer):
+            raise Permanent(f"{get_origin(request.url)}: a public page may not use a private address", code="network")
+
+    async def _is_private(self, url: str) -> bool:
+        server, parsed = self._servers[get_origin(url)], URL(url, encoded=True)
+        if server.is_private is None and self.context.network is not None:
+            try:
+                addresses = await self.context.network.check_host(parsed.raw_host or "", parsed.port or 0)
+            except Retryable:
+                if not getattr(self.context.network, "proxy", ""):
+                    raise
+                addresses = ()  # only the proxy can resolve it
+            server.is_private = not all(ipaddress.ip_address(address).is_global for address in addresses)
+        return bool(server.is_private)
+
+    def _check_status(self, request: HttpRequest, status: int, headers: Mapping[str, str]) -> None:
+        """Raise Retryable if the server cannot answer now."""
+        if status >= 500 or status in (408, 429):
+            after = parse_retry_after(headers.get("Retry-After"), self.context.clock())
+            max_wait = MAX_WAIT_SECONDS if status == 429 or after is not None else None
+            raise Retryable(f"{request}: status {status}", after=after, give_up_after=max_wait, code=f"http-{status}")
+
+    async def _load_robots_rules(self, server: _Server, origin: str) -> None:
+        from protego import Protego
+
+        await server.wait_for_delay()
+        async with server.lock:
+            if not server.rules_loaded and (text := await self._fetch_robots(f"{origin}/robots.txt")):
+                server.robots = Protego.parse(text.decode("utf-8-sig", "replace"))
+                server.delay = max(server.delay, server.robots.crawl_delay(self.options.user_agent) or 0)
+            server.rules_loaded = True
+
+    async def _fetch_robots(self, url: str) -> bytes:
+        """Fetch robots.txt. Without the file everything is allowed, and while the server fails nothing is; RFC 9309."""
+        cache, request = self.context.cache, self._build_request(SiteRequest(url))
+        key = f"{url} {request.headers}"
+        if hits := await cache.get("robots", [key]):
+            return hits[key]
+        try:
+            response = await HttpClient(self.context, None).send_request(lambda _: request)
+        except Permanent as error:
+            if error.code == "redirects":
+                return b""
+            raise
+        self._check_status(request, response.status, response.headers)
+        text = response.body[: 500 << 10] if response.status < 300 else b""
+        await cache.put("robots", {key: text}, ttl=ROBOTS_TTL)
+        return text
+
+
+def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteRequest:
+    old = URL(request.url, encoded=True)
+    new = resolve_redirect(old, location)
+    if new.scheme not in ("http", "https"):
+        raise Permanent(f"{request.url.partition('?')[0]}: redirects to {new.scheme}:, which is not HTTP", code="url")
+    url = f"{new.scheme}://{new.host_port_subcomponent}{new.raw_path_qs}"
+    if status not in (307, 308):
+        headers = {name: value for name, value in request.headers.items() if name.lower() != "content-type"}
+        request = msgspec.structs.replace(request, method="GET", body=None, headers=headers)
+    if is_same_origin(old, new):
+        return msgspec.structs.replace(request, url=url)
+    if request.body is not None:
+        raise Permanent(f"{old.origin()} redirects a form to {new.origin()}, which is refused", code="redirects")
+    is_anonymous = request.is_anonymous or bool(request.referrer)
+    return msgspec.structs.replace(request, url=url, headers={}, is_anonymous=is_anonymous)

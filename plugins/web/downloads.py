@@ -1,0 +1,162 @@
+"""Stores the files that records link to, in a folder or a bucket.
+
+The name of a file follows from its URL, and the file appears in one step. So a file that exists is complete and is not
+requested again, whichever run or node has stored it. It is stored before its record is.
+"""
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import re
+import secrets
+import shutil
+import tempfile
+from collections.abc import Sequence
+from typing import IO, TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+import msgspec
+
+from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
+from plugins.files.stores.address import open_store
+from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
+from plugins.http.fetch import HttpRequest
+from plugins.masking import mask_text, may_contain_secret
+from plugins.web.client import SiteClient, SiteRequest, SiteResponse
+from plugins.web.login import LoginSession
+from plugins.web.options import Download
+from plugins.web.urls import normalize_url
+
+if TYPE_CHECKING:
+    import aiohttp
+
+PATH_SUFFIX = "_path"
+BLOCK_BYTES, OVERLAP_BYTES = 1 << 20, 1 << 14
+RETRY_DELAY = 1.0
+"""Seconds between a failed download and its retry."""
+_FILE_SUFFIX = re.compile(r"\.(pdf|zip|gz|csv|docx?|xlsx?|pptx?|jpe?g|png|gif|webp|svg|mp[34])$", re.IGNORECASE)
+
+
+def name_file(url: str) -> str:
+    """Return a hash of the URL, followed by the harmless characters of its last part."""
+    last = unquote(url.partition("?")[0].rpartition("/")[2])
+    readable = re.sub(r"[^A-Za-z0-9._]+", "-", last).strip(".-")[-80:]
+    return "-".join(filter(None, (hashlib.blake2b(url.encode(), digest_size=8).hexdigest(), readable)))
+
+
+class Downloader:
+    """The downloads of one shard. `site`: its first URL."""
+
+    def __init__(self, client: SiteClient, session: LoginSession | None, options: Download, site: str) -> None:
+        self._client, self._session, self._options, self._site = client, session, options, site
+        self._store: FileStore | None = None
+        self._slots = asyncio.Semaphore(client.options.concurrency)
+        self._paths: dict[str, str | None] = {}
+
+    async def add_files(self, records: Sequence[Record]) -> list[Rejected]:
+        """Store the files, and give each record the fields `NAME_path`. Returns a dead letter for each missing file.
+
+        Raises CollectError if the store or the login fails.
+        """
+        cells = [(record, name) for record in records for name in self._options.fields if name in record]
+        urls = [*dict.fromkeys(url for record, name in cells for url in _list_urls(record[name]))]
+        if self._store is None and urls:
+            context = msgspec.structs.replace(self._client.context, options=self._options)
+            self._store = await open_store(context, self._options.path)
+        downloads = [asyncio.create_task(self._download_file(url)) for url in urls if url not in self._paths]
+        try:
+            rejected = await asyncio.gather(*downloads)
+        finally:
+            for download in downloads:
+                download.cancel()
+            await asyncio.gather(*downloads, return_exceptions=True)
+        for record, name in cells:
+            paths = [self._paths[url] for url in _list_urls(record[name])]
+            record[name + PATH_SUFFIX] = paths if isinstance(record[name], list) else next(iter(paths), None)
+        return [letter for letter in rejected if letter is not None]
+
+    def close(self) -> None:
+        if self._store is not None:
+            self._store.close()
+
+    async def _download_file(self, link: str) -> Rejected | None:
+        self._paths[link] = None
+        if (url := normalize_url(link)) is None:
+            return Rejected(link, "download: this is no URL; select a link, as in `a.manual@href`", "download")
+        assert self._store is not None
+        name = name_file(url)
+        async with self._slots:
+            if not await self._call_store(self._store.has_file, name):
+                with translate_disk_errors(tempfile.gettempdir()), tempfile.TemporaryFile() as file:
+                    if (error := await self._fetch_with_retry(url, file)) is not None:
+                        return Rejected(url, f"download: {error}", "download")
+                    await self._call_store(_store_file, self._store, name, file)
+                self._client.context.metrics.count("downloads")
+        self._paths[link] = f"{self._options.path.rstrip('/')}/{name}"
+        return None
+
+    async def _call_store(self, call: Any, *arguments: Any) -> Any:
+        with translate_disk_errors(self._options.path):
+            return await asyncio.to_thread(call, *arguments)
+
+    async def _fetch_with_retry(self, url: str, file: IO[bytes]) -> CollectError | None:
+        try:
+            with contextlib.suppress(Retryable):
+                return await self._fetch_file(url, file)
+            await asyncio.sleep(RETRY_DELAY)
+            return await self._fetch_file(url, file)
+        except CollectError as error:
+            is_login_error = self._session is not None and error is self._session.failure
+            if is_login_error or (isinstance(error, Retryable) and error.give_up_after is not None):
+                raise
+            return error
+
+    async def _fetch_file(self, url: str, file: IO[bytes]) -> CollectError | None:
+        request, read = SiteRequest(url, referrer=self._site), functools.partial(self._copy_body, file)
+        fetch = functools.partial(self._client.follow_redirects, request, read, is_large=True)
+        response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
+        if response.status != 200:
+            return Permanent(f"{url} answers {response.status}", code="download")
+        if response.body and _FILE_SUFFIX.search(url.partition("?")[0]):
+            return Permanent(f"{url} answers with a web page instead of the file", code="download")
+        return None
+
+    async def _copy_body(
+        self, file: IO[bytes], request: HttpRequest, response: "aiohttp.ClientResponse"
+    ) -> SiteResponse:
+        """Write the body to the file. The result has the body only if it is a web page, which may be a login form."""
+        file.seek(0)
+        file.truncate()
+        if response.content_type == "text/html" or response.status != 200:
+            page = await self._client.read_response(request, response)
+            file.write(page.body)
+            return page._replace(body=page.body if page.body.lstrip().startswith(b"<") else b"")
+        bound, limit, recent = self._client.echoes.bound_secrets, self._client.context.max_download, b""
+        async for block in response.content.iter_chunked(BLOCK_BYTES):
+            if file.tell() + len(block) > limit:
+                raise Permanent(f"{request}: larger than [network] max_download, {limit:,} bytes", code="download")
+            recent = recent[-OVERLAP_BYTES:] + block
+            text = recent.decode(errors="replace") if bound and may_contain_secret(recent, bound) else ""
+            if mask_text(text, bound) != text:
+                raise Permanent(f"{request}: the file contains a secret that is bound to hosts", code="secret")
+            file.write(block)
+        self._client.bytes += file.tell()
+        return SiteResponse(str(request.url), response.status, response.headers)
+
+
+def _list_urls(value: Any) -> list[str]:
+    return [str(item) for item in (value if isinstance(value, list) else [value]) if item]
+
+
+def _store_file(store: FileStore, name: str, file: IO[bytes]) -> None:
+    new = store.start_file(hidden := f".{secrets.token_hex(8)}.new")
+    try:
+        file.seek(0)
+        shutil.copyfileobj(file, new, BLOCK_BYTES)
+        new.finish()
+    except BaseException:
+        with contextlib.suppress(OSError):  # report the first error, not this one
+            new.discard()
+        raise
+    rename_file(store, hidden, name)

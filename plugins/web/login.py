@@ -1,0 +1,173 @@
+"""Logs in with the form of a site, recognizes an expired session, and logs in again.
+
+The session lives in the cookies of one shard's client. A shard that moves to another node logs in there.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode
+
+from yarl import URL
+
+from collect_node.plugin import CollectError, Permanent
+from plugins.http.fetch import REDIRECT_STATUSES, is_same_origin
+from plugins.masking import mask_text
+from plugins.web.client import SiteClient, SiteRequest, SiteResponse
+from plugins.web.options import Login
+from plugins.web.page import parse_html
+from plugins.web.urls import get_origin, is_login_url, normalize_url
+
+if TYPE_CHECKING:
+    from selectolax.lexbor import LexborHTMLParser, LexborNode
+
+    from plugins.web.browser import Browser
+
+MAX_LOGINS = 3
+"""The most new logins for one request. With short sessions, other requests may use up the first."""
+_CONTROLS = "input[name], select[name], textarea[name], button[name]"
+_MESSAGES = '[role="alert"], .error, .errors, .errorlist, .alert, #error'
+
+
+class LoginSession:
+    """The session of one shard. `browser`: for a form that needs JavaScript."""
+
+    def __init__(self, client: SiteClient, login: Login, browser: "Browser | None") -> None:
+        self._client, self._login, self._browser = client, login, browser
+        self._url = normalize_url(login.url) or login.url
+        self._lock, self._logins = asyncio.Lock(), 0
+        self._slots = asyncio.Semaphore(client.options.concurrency)
+        self._closed_folders = set[str]()
+        """The folders in which a new login has not helped, because the user has no access."""
+        self.failure: CollectError | None = None
+        """Why the last login has failed. A refused password is not tried again, which might lock the account."""
+
+    def is_form_url(self, url: str) -> bool:
+        return url.partition("?")[0] == self._url.partition("?")[0]
+
+    async def fetch_logged_in(self, url: str, fetch: Callable[[], Awaitable[SiteResponse]]) -> SiteResponse:
+        """Call `fetch` within a valid session. Raises Permanent if the URL needs other rights; see also `failure`."""
+        folder, refused = url.partition("?")[0].rpartition("/")[0], 0
+        async with self._slots:  # or the request would queue up again, and the new session expire meanwhile
+            for _ in range(MAX_LOGINS + 1):
+                refused = await self._renew_session(refused)
+                if not self._is_logged_out(response := await fetch()):
+                    return response
+                if response.status == 403 and folder in self._closed_folders:
+                    break
+        self._closed_folders.add(folder)
+        if response.status in (401, 403):
+            return response
+        raise Permanent(f"{url} asks for a login even in a new session; check login, or set exclude", code="login")
+
+    async def _renew_session(self, refused: int) -> int:
+        """Log in, unless there is a newer session than the one with this number. Returns the number of the session."""
+        async with self._lock:
+            if isinstance(self.failure, Permanent):
+                raise self.failure
+            if self._logins == refused:
+                try:
+                    await self._log_in()
+                except CollectError as error:
+                    self.failure = error
+                    raise
+                self._logins += 1
+                self._client.context.metrics.count("logins")
+            return self._logins
+
+    def _is_logged_out(self, response: SiteResponse) -> bool:
+        if response.status in REDIRECT_STATUSES:
+            target = normalize_url(self._client.read_location(response), response.url) or ""
+            return is_login_url(target) or (self.is_form_url(target) and response.status not in (301, 308))
+        if response.status in (401, 403) or not (response.body and response.is_html):
+            return response.status in (401, 403)
+        if self._login.logged_in:
+            return parse_html(response.body, response.charset).css_first(self._login.logged_in) is None
+        may_have_form = all(name.encode() in response.body for name in self._login.fields if name.isascii())
+        return may_have_form and self._find_form(parse_html(response.body, response.charset)) is not None
+
+    def _find_form(self, tree: "LexborHTMLParser") -> "LexborNode | None":
+        """Return the form that has all fields. One for a new user or a new password has two password fields."""
+        forms = [form for form in tree.css("form") if self._login.fields.keys() <= {*_list_names(form)}]
+        return next((form for form in forms if len(form.css('input[type="password" i]')) <= 1), None)
+
+    async def _log_in(self) -> None:
+        """Use new cookies, because the answers to other requests may set those of an expired session meanwhile."""
+        client = self._client.fork_session()
+        page = await client.follow_redirects(SiteRequest(self._url, obeys_robots=False))
+        self._require_own_origin(page.url, "redirects to")
+        if page.status >= 400 and page.status != 401:
+            raise Permanent(f"the login page {self._url} answers {page.status}; correct login.url", code="login")
+        tree = parse_html(page.body, page.charset)
+        form = self._find_form(tree)
+        if form is not None and (form.attributes.get("method") or "").lower() == "post":
+            answer = await self._submit_form(client, form, page.url)
+        elif self._browser is not None:
+            answer = await self._browser.submit_login(client, page, self._login.fields)
+        else:
+            forms = "; ".join(", ".join(_list_names(form)) for form in tree.css("form")) or "none"
+            raise Permanent(
+                f"{self._url} has no form that posts the fields {', '.join(self._login.fields)}; the fields of its "
+                f"forms are: {forms:.300}. Correct login.fields, or set render = true if it needs JavaScript",
+                code="login",
+            )
+        if answer.status >= 400 or self._is_logged_out(answer):
+            raise self._explain_refusal(answer)
+        self._client.cookies = client.cookies
+
+    async def _submit_form(self, client: SiteClient, form: "LexborNode", url: str) -> SiteResponse:
+        action = normalize_url(form.attributes.get("action") or url, url) or ""
+        self._require_own_origin(action, "sends its form to")
+        values = [pair for pair in _list_default_values(form) if pair[0] not in self._login.fields]
+        body = urlencode([*values, *self._login.fields.items()]).encode()
+        headers = {"Content-Type": "application/x-www-form-urlencoded", "Origin": get_origin(url), "Referer": url}
+        return await client.follow_redirects(SiteRequest(action, headers, "POST", body, obeys_robots=False))
+
+    def _require_own_origin(self, url: str, verb: str) -> None:
+        """The password may be bound to the host of `login.url`."""
+        if not is_same_origin(URL(self._url, encoded=True), URL(url, encoded=True)):
+            raise Permanent(
+                f"the login page {self._url} {verb} {url.partition('?')[0] or 'a script'}, but the password goes only "
+                "to the server of login.url; set login.url to a form on that server",
+                code="login",
+            )
+
+    def _explain_refusal(self, answer: SiteResponse) -> Permanent:
+        message = parse_html(answer.body, answer.charset).css_first(_MESSAGES)
+        secrets = frozenset([*self._client.context.secrets, *self._login.fields.values()]) - {""}
+        text = mask_text(" ".join(message.text().split()), secrets) if message else ""
+        lacking = f"has no {self._login.logged_in!r}" if self._login.logged_in else "has the form again"
+        reason = f"the site answers {answer.status}" if answer.status >= 400 else f"the next page {lacking}"
+        quotation = f", and says {text[:200]!r}" if text else ""
+        return Permanent(f"the login at {self._url} has failed: {reason}{quotation}; check login.fields", code="login")
+
+
+def _list_names(form: "LexborNode") -> list[str]:
+    return [*dict.fromkeys(control.attributes["name"] or "" for control in form.css(_CONTROLS))]
+
+
+def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:
+    """List what a browser sends for the untouched form; see WHATWG HTML, "Constructing the entry list"."""
+    values, has_button = list[tuple[str, str]](), False
+    for control in form.css(_CONTROLS):
+        attributes = control.attributes
+        kind = (attributes.get("type") or ("submit" if control.tag == "button" else "")).lower()
+        value = attributes.get("value") or ""
+        if (
+            "disabled" in attributes
+            or kind in ("button", "reset", "file", "image")
+            or (kind == "submit" and has_button)
+        ):
+            continue
+        if kind in ("checkbox", "radio"):
+            if "checked" not in attributes:
+                continue
+            value = value or "on"
+        elif control.tag == "select":
+            option = control.css_first("option[selected]") or control.css_first("option")
+            value = (option.attributes.get("value", option.text()) or "") if option else ""
+        elif control.tag == "textarea":
+            value = control.text()
+        has_button |= kind == "submit"
+        values.append((attributes["name"] or "", value))
+    return values

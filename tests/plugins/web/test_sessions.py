@@ -1,0 +1,345 @@
+"""Cookies, logins, rendering and downloads, against the generated shop and a real Chromium."""
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from aiohttp import web
+
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Record, Rejected
+from collect_node.plugin.testing import FolderRoots, make_context
+from plugins.option_decoding import OptionErrors, decode_options
+from plugins.web.crawl import CrawlSource
+from plugins.web.options import CrawlOptions
+from tests.page.browser import NEEDS_BROWSER
+from tests.plugins.web.shop import PASSWORD, USER, Shop, build_pdf, serve_shop
+
+FIELDS = {"sku": ".sku", "stock": ".stock", "manual": "a.manual@href"}
+
+
+class Crawl:
+    """One run of the source. `products`: its records that have a SKU."""
+
+    def __init__(self, shop: Shop, folder: Path = Path(), **context: Any) -> None:
+        self.shop, self._context = shop, {"roots": FolderRoots(folder), **context}
+        self.records, self.rejected, self.warnings = list[Record](), list[Rejected](), list[str]()
+
+    async def run(self, start: str = "/", **options: Any) -> "Crawl":
+        decoded = decode_options(CrawlOptions, {"urls": [self.shop.build_url(start)], "fields": FIELDS, **options})
+        context = make_context(decoded, http=self.shop.api.pool.get_session)
+        source, request = CrawlSource(), CollectRequest(task="t", run="r")
+        await source.initialize(
+            msgspec.structs.replace(context, warn=self.warnings.append, budget=self.shop.api, **self._context)
+        )
+        for plan in await source.plan(request):
+            async for batch in source.collect(CollectContext(request=request, shard=plan)):
+                self.records += batch.records
+                self.rejected += batch.rejected
+        return self
+
+    @property
+    def products(self) -> list[Record]:
+        return sorted((record for record in self.records if record["sku"]), key=lambda record: record["sku"])
+
+    def assert_complete(self) -> None:
+        assert [record["sku"] for record in self.products] == [product.sku for product in self.shop.products.values()]
+        assert self.rejected == []
+
+
+@pytest.fixture
+async def shop(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    monkeypatch.setattr("plugins.web.crawl.RETRY_DELAY", 0)
+    monkeypatch.setattr("plugins.web.downloads.RETRY_DELAY", 0)
+    async with serve_shop(30) as served:
+        yield served
+
+
+def intercept_requests(shop: Shop, answer: Callable[[web.Request], web.Response | None]) -> None:
+    async def before_request(request: web.Request) -> web.Response | None:
+        return answer(request)
+
+    shop.before_request = before_request
+
+
+def make_page(text: str) -> web.Response:
+    return web.Response(text=text, content_type="text/html")
+
+
+def build_login(shop: Shop, password: str = PASSWORD, **more: str) -> dict[str, Any]:
+    shop.login = True
+    return {"url": shop.build_url("/login"), "fields": {"user": USER, "password": password}, **more}
+
+
+@pytest.mark.parametrize("target", ["{path}", "/check?back={path}"])
+async def test_a_redirect_that_sets_a_cookie_is_passed(shop: Shop, target: str) -> None:
+    def check_cookie(request: web.Request) -> web.Response | None:
+        if "seen" in request.cookies or not request.path.startswith(("/products", "/check")):
+            return None
+        location = request.query.get("back") or target.format(path=request.path)
+        cookie = {} if location.startswith("/check") else {"Set-Cookie": "seen=1; Path=/"}
+        return web.Response(status=302, headers={"Location": location, **cookie})
+
+    intercept_requests(shop, check_cookie)
+    (await Crawl(shop).run()).assert_complete()
+
+
+@pytest.mark.parametrize(
+    "suffix", ["?sid={}", "?utm_medium=x&amp;session_id={}", ";jsessionid={}", "?PHPSESSID={}", "?visit={}"]
+)
+async def test_session_ids_do_not_multiply_pages(shop: Shop, suffix: str) -> None:
+    shop.rewrite = lambda text: text.replace(
+        '<a href="/cart">', f'<a href="/products/1{suffix.format("x" + secrets.token_hex(8))}">'
+    )
+    crawl = await Crawl(shop).run(ignore_parameters=["vis*"], max_pages=200)
+    crawl.assert_complete()
+    assert bool(crawl.warnings) == ("sid={}" in suffix or "session_id" in suffix)
+
+
+@pytest.mark.parametrize(
+    ("values", "kept"), [(["7"], []), (["opening-talk", "closing-talk"], []), (["opening-talk"], ["sid"])]
+)
+async def test_a_parameter_that_selects_content_stays(shop: Shop, values: list[str], kept: list[str]) -> None:
+    links = "".join(f'<a href="/talk?sid={value}">x</a>' for value in values)
+    intercept_requests(shop, lambda request: make_page(links if request.path == "/" else request.path_qs))
+    crawl = await Crawl(shop).run(keep_parameters=kept, robots=False)
+    assert [record["url"].partition("sid=")[2] for record in crawl.records[1:]] == values
+
+
+@pytest.mark.parametrize("expiry", ["redirect", "401", "form", "guest"])
+async def test_an_expired_session_is_renewed(shop: Shop, expiry: str) -> None:
+    def answer_guest(request: web.Request) -> web.Response | None:
+        if request.path in ("/login", "/robots.txt") or shop.sessions.get(request.cookies.get("session", "")):
+            return None
+        form = '<form><input name="user"><input name="password" type="password"></form>'
+        return {"401": web.Response(status=401), "form": make_page(form), "guest": make_page("<p>")}.get(expiry)
+
+    shop.session_requests = 12
+    shop.rewrite = lambda text: f'{text}<a href="/account/logout">Leave</a>'
+    intercept_requests(shop, answer_guest)
+    more = {"logged_in": "a[href*=logout]"} if expiry == "guest" else {}
+    crawl = await Crawl(shop).run(login=build_login(shop, **more))
+    crawl.assert_complete()
+    assert shop.logins >= 4
+    assert all(record["title"] for record in crawl.records)
+    assert "/account/logout" not in shop.requested_paths
+
+
+async def test_answers_to_an_expired_session_do_not_spoil_the_new_one(shop: Shop) -> None:
+    async def replace_cookies(request: web.Request) -> web.Response | None:
+        if request.path in ("/login", "/robots.txt") or shop.sessions.get(request.cookies.get("session", "")):
+            return None
+        await asyncio.sleep(len(shop.requested_paths) % 4 * 0.002)
+        response = web.Response(status=302, headers={"Location": "/login"})
+        for name in ("form", "session"):
+            response.set_cookie(name, "guest")
+        return response
+
+    shop.session_requests, shop.before_request = 20, replace_cookies
+    (await Crawl(shop).run(login=build_login(shop))).assert_complete()
+
+
+async def test_a_wrong_password_is_sent_once(shop: Shop) -> None:
+    with pytest.raises(Permanent, match=r"login .* has failed: the next page has the form again; check login\.fields"):
+        await Crawl(shop).run(login=build_login(shop, "wrong"), urls=[shop.build_url(), shop.build_url("/products/1")])
+    assert [request.method for request in shop.api.requests].count("POST") == 1
+
+
+async def test_a_wrong_field_name_lists_those_of_the_form(shop: Shop) -> None:
+    with pytest.raises(Permanent, match="fields of its forms are: q; token, user, password"):
+        await Crawl(shop).run(login=build_login(shop) | {"fields": {"email": USER}})
+
+
+async def test_the_password_goes_to_no_other_server(shop: Shop) -> None:
+    async with serve_shop(login=True) as other:
+        redirect = web.Response(status=302, headers={"Location": other.build_url("/login")})
+        intercept_requests(shop, lambda request: redirect if request.path == "/login" else None)
+        with pytest.raises(Permanent, match="the password goes only to the server of login"):
+            await Crawl(shop).run(login=build_login(shop))
+        assert other.logins == 0
+
+
+async def test_a_page_beyond_the_rights_of_the_user_is_a_dead_letter(shop: Shop) -> None:
+    intercept_requests(shop, lambda request: web.Response(status=403) if request.path == "/products/3" else None)
+    crawl = await Crawl(shop).run(login=build_login(shop))
+    assert [letter.raw for letter in crawl.rejected] == [shop.build_url("/products/3")]
+    assert len(crawl.products) == len(shop.products) - 1
+
+
+async def test_each_file_is_downloaded_once(shop: Shop, tmp_path: Path) -> None:
+    shop.session_requests = 20
+    options: dict[str, Any] = {
+        "download": {"fields": ["manual"], "path": "files"},
+        "login": build_login(shop),
+        "exclude": ["*.pdf"],
+    }
+    crawl = await Crawl(shop, tmp_path).run(**options)
+    crawl.assert_complete()
+    for record, product in zip(crawl.products, shop.products.values(), strict=True):
+        assert (tmp_path / record["manual_path"]).read_bytes() == build_pdf(product.manual_path)
+    assert len([*(tmp_path / "files").iterdir()]) == len({product.manual_path for product in shop.products.values()})
+    shop.requested_paths.clear()
+    assert (await Crawl(shop, tmp_path).run(**options)).products == crawl.products
+    assert not [path for path in shop.requested_paths if path.endswith(".pdf")]
+
+
+@pytest.mark.parametrize("fault", ["404", "500", "page", "large", "private", "file"])
+async def test_a_file_that_cannot_be_downloaded_is_a_dead_letter(shop: Shop, tmp_path: Path, fault: str) -> None:
+    target = {"private": "http://169.254.169.254/", "file": "file:///etc/passwd"}.get(fault)
+
+    def answer(request: web.Request) -> web.Response | None:
+        if request.path != "/manuals/0.pdf":
+            return None
+        if target:
+            return web.Response(status=302, headers={"Location": target})
+        if fault.isdigit():
+            return web.Response(status=int(fault))
+        return make_page("<h1>Sorry") if fault == "page" else web.Response(body=bytes(9000))
+
+    intercept_requests(shop, answer)
+    crawl = await Crawl(shop, tmp_path, max_download=5000).run(
+        "/products/1", depth=0, download={"fields": ["manual"], "path": "files"}
+    )
+    assert [letter.raw for letter in crawl.rejected] == [shop.build_url("/manuals/0.pdf")]
+    assert [record["manual_path"] for record in crawl.records] == [None]
+    assert not [*(tmp_path / "files").glob("*")]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"wait_for": ".x"}, "no effect without render"),
+        ({"render": True, "wait_for": "a["}, "no CSS selector"),
+        ({"render": ["products"]}, "must begin with /"),
+        ({"download": {"fields": ["a"], "path": "ftp://x/y"}}, "does not support"),
+        ({"login": {"url": "/login", "fields": {"a": "b"}}}, "must"),
+    ],
+)
+def test_wrong_options_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(OptionErrors, match=message):
+        decode_options(CrawlOptions, {"urls": ["https://example.org/"], **options})
+
+
+async def test_an_isolated_tenant_gets_no_browser(shop: Shop) -> None:
+    with pytest.raises(Permanent, match="isolated"):
+        await Crawl(shop, isolated=True).run(render=True)
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_scripts_run_within_the_session_and_the_rate_limit(shop: Shop) -> None:
+    shop.products, shop.session_requests = dict([*shop.products.items()][:5]), 9
+    crawl = await Crawl(shop).run(
+        render=["/products/*"],
+        wait_for=".stock",
+        login=build_login(shop),
+        exclude=["*.pdf"],
+        timeout=120,
+        concurrency=1,
+    )
+    assert [record["stock"] for record in crawl.products] == [str(at.stock) for at in shop.products.values()]
+    assert (crawl.rejected, shop.logins > 1) == ([], True)
+    assert shop.api.taken == len(shop.requested_paths)
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_late_incomplete_and_leaving_pages(shop: Shop) -> None:
+    pages = {
+        "/": '<p class="sku">home</p><a href="/late"></a><a href="/broken"></a><a href="/leaves"></a>',
+        "/late": "<body><script>setTimeout(() => document.body.innerHTML = '<p class=sku>late', 1500)</script>",
+        "/broken": "<script>fetch('/fails')</script>",
+        "/leaves": "<script>location = '/target'</script>",
+        "/target": '<p class="sku">target</p>',
+    }
+    intercept_requests(shop, lambda at: make_page(pages[at.path]) if at.path in pages else web.Response(status=500))
+    crawl = await Crawl(shop).run(render=True, wait_for=".sku", robots=False, timeout=120)
+    assert [(at["url"].rpartition("/")[2], at["sku"]) for at in crawl.records] == [
+        ("", "home"), ("late", "late"), ("target", "target")
+    ]  # fmt: skip
+    assert [letter.raw for letter in crawl.rejected] == [shop.build_url("/broken")]
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_the_browser_logs_in_with_a_form_that_a_script_makes(shop: Shop) -> None:
+    script = """<body><script>fetch('/login').then(answer => answer.text()).then(text => {
+      document.body.innerHTML = text;
+      document.forms[1].onsubmit = event => {
+        event.preventDefault();
+        fetch('/login', {method: 'POST', body: new URLSearchParams(new FormData(event.target))})
+          .then(() => location = '/');
+      };
+    })</script>"""
+    intercept_requests(shop, lambda request: make_page(script) if request.path == "/app" else None)
+    login = build_login(shop) | {"url": shop.build_url("/app")}
+    (await Crawl(shop).run(render=["/none"], login=login, timeout=120)).assert_complete()
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_a_hostile_page_gets_nothing(shop: Shop, tmp_path: Path) -> None:
+    contacts = list[Any]()
+
+    class Listener(asyncio.DatagramProtocol):
+        def datagram_received(self, data: bytes, addr: Any) -> None:
+            contacts.append(data)
+
+    def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        contacts.append("tcp")
+        writer.close()
+
+    (secret := tmp_path / "secret.js").write_text("document.title = 'stolen'")
+    udp, _ = await asyncio.get_running_loop().create_datagram_endpoint(Listener, ("127.0.0.2", 0))
+    async with await asyncio.start_server(accept, "127.0.0.2") as server, serve_shop() as neighbour:
+        private, stun = f"127.0.0.2:{server.sockets[0].getsockname()[1]}", udp.get_extra_info("sockname")[1]
+        targets = [f"http://{private}/", "/bounce", "/cart", f"file://{secret}", neighbour.build_url("/api/stock/1")]
+        page = f"""<title>safe</title><link rel="preconnect" href="http://{private}">
+        <link rel="prefetch" href="http://{private}/"><img src="http://{private}/"><script src="file://{secret}"></script>
+        <iframe src="http://{private}/"></iframe><iframe src="file://{secret}"></iframe><iframe src="/bounce"></iframe>
+        <script>
+        const attempts = [
+          () => new WebSocket('ws://{private}/'), () => new EventSource('http://{private}/'),
+          () => navigator.sendBeacon('http://{private}/'), () => window.open('http://{private}/'),
+          () => new WebTransport('https://127.0.0.2:{stun}/'),
+          ...[Worker, SharedWorker].map(Kind => () =>
+            new Kind(URL.createObjectURL(new Blob(["fetch('http://{private}/')"])))),
+          () => {{
+            const peer = new RTCPeerConnection({{iceServers: [{{urls: 'stun:127.0.0.2:{stun}'}},
+              {{urls: 'turn:{private}?transport=tcp', username: 'a', credential: 'b'}}]}});
+            peer.createDataChannel('x');
+            peer.createOffer().then(offer => peer.setLocalDescription(offer));
+          }}];
+        for (const attempt of attempts) try {{ attempt(); }} catch {{}}
+        Promise.allSettled({targets}.map(url => fetch(url).then(answer => answer.text()))).then(results =>
+          setTimeout(() => document.body.innerHTML = `<p class=sku>${{results.map(at => at.status)}}`, 1500));
+        </script>"""
+
+        def answer(request: web.Request) -> web.Response | None:
+            if request.path == "/bounce":
+                return web.Response(status=302, headers={"Location": f"http://{private}/"})
+            return make_page(page) if request.path == "/" else None
+
+        intercept_requests(shop, answer)
+        crawl = await Crawl(shop).run(render=True, wait_for=".sku", depth=0, timeout=120)
+    udp.close()
+    assert [(at["title"], at["sku"]) for at in crawl.records] == [("safe", ",".join(["rejected"] * len(targets)))]
+    assert (contacts, "/cart" in shop.requested_paths) == ([], False)
+    assert all(any(word in text for text in crawl.warnings) for word in ("robots.txt", "127.0.0.2"))
+
+
+async def test_a_public_page_may_not_use_a_private_address_that_the_node_may_use(shop: Shop, tmp_path: Path) -> None:
+    class Network:
+        async def check_host(self, host: str, port: int) -> list[str]:
+            return ["93.184.216.34" if port == shop.api.server.port else host]
+
+    async with serve_shop() as database:
+        shop.rewrite = lambda text: text.replace('href="/manuals/', f'href="{database.build_url("/manuals/")}')
+        crawl = await Crawl(shop, tmp_path, network=Network()).run(
+            "/products/1", depth=0, download={"fields": ["manual"], "path": "files"}
+        )
+    assert ["may not use a private address" in letter.reason for letter in crawl.rejected] == [True]
+    assert database.requested_paths == []
