@@ -21,7 +21,7 @@ from collect_node.plugin.exact_json import to_text
 from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, read_parquet
+from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, list_required_parts, read_parquet
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -145,6 +145,7 @@ class DeltaLakeTable(LakeTable[Any]):
             files=[*self._list_files(log, actions, dict(zip(partition, columns, strict=True)))],
             marker=marker or 0,
             obstacle=_find_obstacle(log),
+            required_parts=[*list_required_parts({"fields": fields.values()})],
             handle=log,
         )
 

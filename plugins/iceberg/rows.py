@@ -17,7 +17,7 @@ from pyiceberg.table.name_mapping import MappedField
 from collect_node.plugin import Permanent
 from plugins.files.formats.parquet_tables import open_part, read_batches
 from plugins.iceberg.files import TableFiles
-from plugins.lakes.staging import number_rows
+from plugins.lakes.staging import FIELD_ID, number_rows
 
 
 def read_rows(
@@ -52,7 +52,7 @@ def _match_fields(
     by_id = {field.field_id: field for field in fields}
     by_name = {field.name: field for field in fields}
     by_name |= {name: by_id[at.field_id] for at in mapping if at.field_id in by_id for name in at.names}
-    ids = {at.name: (at.metadata or {}).get(b"PARQUET:field_id") for at in stored}
+    ids = {at.name: (at.metadata or {}).get(FIELD_ID) for at in stored}
     matched = {name: by_id.get(int(number)) if number else by_name.get(name) for name, number in ids.items()}
     return {name: field for name, field in matched.items() if field is not None}
 

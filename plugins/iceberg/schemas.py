@@ -1,7 +1,6 @@
 """Maps schemas and partitioning to Iceberg and back.
 
-Our data files have no field ids, so the table has a name mapping. A column keeps its id for as long as it keeps its
-name, even if the table is replaced with another type for it. One mapping therefore serves all snapshots.
+A column keeps its id for as long as it keeps its name, even if the table is replaced with another type for it.
 """
 
 import datetime as dt
@@ -9,17 +8,18 @@ import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import pyarrow as pa
 from pyiceberg import transforms
 from pyiceberg import types as iceberg
 from pyiceberg.partitioning import PartitionField, PartitionSpec, partition_record_value
 from pyiceberg.schema import Schema as IcebergSchema
-from pyiceberg.schema import make_compatible_name
+from pyiceberg.schema import assign_fresh_schema_ids, make_compatible_name
 from pyiceberg.table.metadata import TableMetadata
-from pyiceberg.table.name_mapping import NameMapping
 
 from collect_node.plugin import Field, Permanent, Schema, Type, types
 from collect_node.plugin.values import convert_value
 from plugins.files.writing.partitions import TIME_UNITS, split_time_unit
+from plugins.lakes.staging import FIELD_ID
 
 _PRIMITIVES: dict[Type, iceberg.IcebergType] = {
     Type("boolean"): iceberg.BooleanType(),
@@ -61,10 +61,13 @@ def _from_iceberg_type(stored: iceberg.IcebergType) -> Type:
     return _TYPES.get(str(stored), Type("binary"))  # fixed(n), and geometries as WKB
 
 
-def to_iceberg_schema(schema: Schema, old: IcebergSchema, last_id: int) -> IcebergSchema:
-    """Build a schema that keeps the ids, comments and identifier fields of `old`. New ids follow `last_id`."""
-    counter = itertools.count(last_id + 1)
+def to_iceberg_schema(schema: Schema, metadata: TableMetadata | None) -> IcebergSchema:
+    """Build a schema that keeps the ids, comments and identifier fields of a table, or the first one of a new table."""
+    old = metadata.schema() if metadata else IcebergSchema()
+    counter = itertools.count(metadata.last_column_id + 1 if metadata else 1)
     fields = [_build_field(field, old.as_struct(), counter.__next__) for field in schema.fields]
+    if metadata is None:
+        return assign_fresh_schema_ids(IcebergSchema(*fields))  # as catalogs do
     required = {field.field_id for field in fields if field.required}
     identifiers = old.identifier_field_ids if required.issuperset(old.identifier_field_ids) else []
     return IcebergSchema(*fields, identifier_field_ids=identifiers)
@@ -97,15 +100,23 @@ def _build_type(own: Type, old: Any, next_id: Callable[[], int]) -> iceberg.Iceb
     return _PRIMITIVES[own]
 
 
-def extend_name_mapping(metadata: TableMetadata) -> str:
-    """Return the mapping for the current schema, with the earlier names of renamed and of dropped columns."""
-    fields = {field.field_id: field for field in metadata.schema().name_mapping}
-    taken = {field.name for field in metadata.schema().fields}
-    for old in metadata.name_mapping() or ():
-        if names := [name for name in old.names if name not in taken]:
-            kept = fields.get(old.field_id)
-            fields[old.field_id] = (kept or old).model_copy(update={"names": [*(kept.names if kept else ()), *names]})
-    return NameMapping(list(fields.values())).model_dump_json()
+def add_field_ids(schema: pa.Schema, stored: IcebergSchema) -> pa.Schema:
+    """Label the columns of a data file, so that readers find them after another engine has renamed them."""
+    return pa.schema(map(_add_field_id, schema, stored.fields))
+
+
+def _add_field_id(field: pa.Field, stored: iceberg.NestedField) -> pa.Field:
+    own = field.type
+    match inner := stored.field_type:
+        case iceberg.StructType():
+            own = pa.struct(map(_add_field_id, own, inner.fields))
+        case iceberg.ListType():
+            build_list = pa.large_list if pa.types.is_large_list(own) else pa.list_
+            own = build_list(_add_field_id(own.value_field, inner.element_field))
+        case iceberg.MapType():
+            key = _add_field_id(own.key_field, inner.key_field)
+            own = pa.map_(key, _add_field_id(own.item_field, inner.value_field))
+    return field.with_type(own).with_metadata({**(field.metadata or {}), FIELD_ID: b"%d" % stored.field_id})
 
 
 def describe_spec(spec: PartitionSpec, schema: IcebergSchema) -> list[str]:

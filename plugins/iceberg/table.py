@@ -6,7 +6,7 @@ import importlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Type
+from collect_node.plugin import CollectError, Permanent, PluginContext, Schema, Type
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit
 
@@ -36,6 +36,13 @@ class IcebergTable(LakeTable[Any]):
         if source.kind in ("int8", "int16"):
             return Type("int32")
         return Type(source.kind) if source.kind in ("time", "uuid") else super().choose_type(source)
+
+    def build_file_schema(self, snapshot: Snapshot | None, schema: Schema) -> "pa.Schema":
+        from plugins.iceberg.schemas import add_field_ids, to_iceberg_schema
+
+        with self._translate_errors():
+            stored = to_iceberg_schema(schema, snapshot.handle.version.metadata if snapshot else None)
+        return add_field_ids(super().build_file_schema(snapshot, schema), stored)
 
     def load(self, version: int | None = None) -> Snapshot | None:
         with self._translate_errors():

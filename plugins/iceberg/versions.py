@@ -5,13 +5,13 @@
 
 import contextlib
 import itertools
+import re
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
-from pyiceberg.schema import Schema as IcebergSchema
-from pyiceberg.table import FileScanTask, TableProperties, snapshots, update
+from pyiceberg.table import FileScanTask, snapshots, update
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.refs import SnapshotRefType
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
@@ -24,7 +24,7 @@ from plugins.iceberg import rows, schemas
 from plugins.iceberg.catalogs import CATALOG_PROPERTY, Catalog, FolderCatalog, RestCatalog, SqlCatalog, Version
 from plugins.iceberg.files import TableFiles, normalize_location
 from plugins.iceberg.manifests import Manifests, describe_files
-from plugins.lakes.table import DataFile, Snapshot, TableCommit
+from plugins.lakes.table import DataFile, Snapshot, TableCommit, list_required_parts
 
 MAX_SNAPSHOTS, MIN_RETENTION_SECONDS = 1000, 3600
 """Each commit writes the list of all snapshots again. So those beyond this number expire after this time."""
@@ -69,6 +69,7 @@ class TableVersions:
             files=describe_files(metadata, tasks),
             marker=int(metadata.properties.get(self._marker, 0)),
             obstacle=self._find_obstacle(metadata, tasks),
+            required_parts=[*list_required_parts(metadata.schema().model_dump(mode="json"))],
             handle=_Handle(version._replace(metadata=metadata), tasks),
         )
 
@@ -106,6 +107,8 @@ class TableVersions:
         for entry in schemas.describe_spec(metadata.spec(), metadata.schema()):
             if split_time_unit(entry)[0] not in columns:
                 return f"it is partitioned by {entry}"
+        if re.search(r"\bfixed\[\d+]", str(metadata.schema().as_struct())):
+            return "it has a column of the type fixed"
         is_mixed = any(task.file.spec_id != metadata.default_spec_id for task in tasks.values())
         return "some of its files have an earlier partitioning" if is_mixed else ""
 
@@ -117,14 +120,12 @@ class TableVersions:
         updates = _build_layout_updates(old, change)
         new = update.update_table_metadata(old, tuple(updates)) if updates else old
         snapshot = self._manifests.write_snapshot(old, new, change)
-        properties = {TableProperties.DEFAULT_NAME_MAPPING: schemas.extend_name_mapping(new)}
         if change.marker is not None:
-            properties[self._marker] = str(change.marker)
+            updates.append(update.SetPropertiesUpdate(updates={self._marker: str(change.marker)}))
         ref = old.refs["main"].model_dump() if "main" in old.refs else {"type": SnapshotRefType.BRANCH}
         updates += [
             update.AddSnapshotUpdate(snapshot=snapshot),
             update.SetSnapshotRefUpdate(**ref | {"ref-name": "main", "snapshot-id": snapshot.snapshot_id}),
-            update.SetPropertiesUpdate(updates=properties),
         ]
         if self._catalog.commit(version, updates):
             return True
@@ -136,7 +137,7 @@ class TableVersions:
         return False
 
     def _create_table(self, change: TableCommit) -> Version | None:
-        schema = schemas.to_iceberg_schema(change.schema, IcebergSchema(), 0)
+        schema = schemas.to_iceberg_schema(change.schema, None)
         spec = schemas.build_spec(change.partition, schema, ())
         properties = {"format-version": "2"}
         if not isinstance(self._catalog, FolderCatalog):
@@ -144,7 +145,9 @@ class TableVersions:
         version = self._catalog.create(
             new_table_metadata(schema, spec, UNSORTED_SORT_ORDER, self._location, properties)
         )
-        return version and self._check_location(version)
+        if version is None or self._check_location(version).metadata.schema() != schema:
+            return None  # a server may choose other ids than the files have
+        return version
 
     def expire_snapshots(self, seconds: float) -> None:
         """Expire old ancestors of the current snapshot. Tags and other branches stay, and so do their files."""
@@ -191,7 +194,7 @@ def _select_schema(metadata: TableMetadata, schema_id: int) -> TableMetadata:
 def _build_layout_updates(old: TableMetadata, change: TableCommit) -> list[Any]:
     """Return the updates that give a table the schema and the partitioning of a change."""
     updates: list[Any] = []
-    schema = schemas.to_iceberg_schema(change.schema, old.schema(), old.last_column_id)
+    schema = schemas.to_iceberg_schema(change.schema, old)
     if schema != old.schema():
         if known := next((at for at in old.schemas if at == schema), None):
             updates.append(update.SetCurrentSchemaUpdate(schema_id=known.schema_id))

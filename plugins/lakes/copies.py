@@ -45,9 +45,8 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int
         return None
     stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
     on_delete: OnDelete = table.options.on_delete if copy.changes or table.options.on_delete != "keep" else "delete"
-    buffer = RowBuffer(
-        table, stored, snapshot.partition if snapshot else table.options.partition, is_mirror=copy.changes
-    )
+    partition = snapshot.partition if snapshot else table.options.partition
+    buffer = RowBuffer(table, snapshot, stored, partition, is_mirror=copy.changes)
     deleted = Batch("", [dict(zip(copy.key, key, strict=True)) for key in repair.deleted], None, None)
     try:
         for batch in (at for at in (deleted, repair.rows) if at.records):

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
+from collect_node.plugin import Field, Permanent, Schema, Type, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.staging import build_case_error, describe_file, encode_keys, write_parquet
+from plugins.lakes.staging import FIELD_ID, build_case_error, describe_file, encode_keys, write_parquet
 from plugins.lakes.state import PendingCommit, StagedFile
 from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit, read_parquet
 
@@ -92,7 +92,7 @@ class TableEdit:
 
     def __init__(self, table: LakeTable[Any], snapshot: Snapshot | None, schema: Schema) -> None:
         self._table, self._snapshot, self._schema = table, snapshot, schema
-        self._arrow = arrow.to_arrow_schema(Schema(tuple(Field(at.name, at.type) for at in schema.fields)))
+        self._arrow = table.build_file_schema(snapshot, schema)
         self._stored = {file.name: file for file in (snapshot.files if snapshot else ())}
         self._files = dict(self._stored)
         self._partition = snapshot.partition if snapshot else ()
@@ -147,7 +147,7 @@ class TableEdit:
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
         file, schema = describe_file(self._table.store, staged.name, staged.partition)
-        if staged.kind == "rows" and any(field.type != self._arrow.field(field.name).type for field in schema):
+        if staged.kind == "rows" and not all(_is_same_field(at, self._arrow.field(at.name)) for at in schema):
             del self._files[(file := self._replace_files([file], self._read_rows(file))).name]
         return file
 
@@ -239,6 +239,16 @@ class TableEdit:
             for files in _group_items(small, lambda file: file.size, TARGET_FILE_BYTES):
                 if len(files) > 1:
                     self._replace_files(files, (rows for file in files for rows in self._read_rows(file)))
+
+
+def _is_same_field(stored: pa.Field, wanted: pa.Field) -> bool:
+    return stored.type == wanted.type and [*_list_field_ids(stored)] == [*_list_field_ids(wanted)]
+
+
+def _list_field_ids(field: pa.Field) -> Iterator[bytes | None]:
+    yield (field.metadata or {}).get(FIELD_ID)
+    for index in range(field.type.num_fields):
+        yield from _list_field_ids(field.type.field(index))
 
 
 def _may_contain(file: DataFile, column: str, values: pa.ChunkedArray) -> bool:

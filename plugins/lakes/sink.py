@@ -35,8 +35,9 @@ from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
 from plugins.files.stores.store import translate_disk_errors
 from plugins.files.writing.history import JOURNAL_TABLE
+from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
-from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable
+from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
 from plugins.positions import is_same_position
 from plugins.runs import rank_run
 
@@ -66,6 +67,8 @@ class LakeSink(Sink[OptionsT]):
         """By table and load."""
         self._actions: list[tuple[str, ChangeStep]] = []
         """The loads that begin or end with the next commit."""
+        self._truncated: set[tuple[str, str]] = set()
+        """The tables and loads that were truncated before they had a buffer."""
         self._records, self._is_committing = 0, False
 
     @classmethod
@@ -160,17 +163,26 @@ class LakeSink(Sink[OptionsT]):
         if (name, load) not in self._buffers:
             snapshot = await self._run(load_writable, table := await self._open_table(name))
             stored = snapshot.schema if snapshot and not (load or self._starts_afresh(name)) else Schema()
-            if (staged := self._stored.tables.get(name)) and self._state.loads.get(name, "") == load:
-                known = stored.index_fields()
+            partition = self._choose_partition(batch, snapshot, is_new=not stored.fields)
+            if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
+                known, partition = stored.index_fields(), staged.partition
                 fields = parse_columns(staged.columns).schema.fields
                 stored = Schema(tuple(replace(known.get(at.name, at), type=at.type) for at in fields))
             key = batch.schema.key if self._is_mirror else shard.key
-            partition = self.options.partition or (snapshot.partition if snapshot else ())
-            if self._create_sink and not (snapshot and snapshot.partition):  # it applies to the tables with its fields
-                partition = [at for at in partition if at.partition(":")[0] in batch.schema.index_fields()]
             stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
-            self._buffers[name, load] = RowBuffer(table, stored, partition, is_mirror=self._is_mirror)
+            self._buffers[name, load] = RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
         return self._buffers[name, load]
+
+    def _choose_partition(self, batch: Batch, snapshot: Snapshot | None, *, is_new: bool) -> Sequence[str]:
+        """For the changes of several tables, `partition` applies to the new tables that have its fields."""
+        stored = snapshot.partition if snapshot else ()
+        if not self._create_sink:
+            return self.options.partition or stored
+        if not is_new:
+            return stored
+        records = () if isinstance(batch.records, Columns) else batch.records
+        names = {*batch.schema.index_fields(), *(name for record in records for name in record)}
+        return [entry for entry in self.options.partition or stored if split_time_unit(entry)[0] in names]
 
     def _starts_afresh(self, name: str) -> bool:
         """Tell whether the rows of the table will be dropped, so that its columns do not matter."""
@@ -185,14 +197,12 @@ class LakeSink(Sink[OptionsT]):
             (await self._get_buffer(batch)).convert_batch(batch)
 
     async def write(self, batch: Batch) -> None:
+        step, name = batch.change or ChangeStep(), self._name_table(batch.stream)
+        if step.action and self._is_mirror:
+            await self._apply_action(name, step)
+            return
         if not (batch.records or batch.schema.fields):
             return
-        step, name = batch.change or ChangeStep(), self._name_table(batch.stream)
-        if step.action == "begin" and self._is_mirror:
-            for target in [target for target in self._buffers if target[0] == name and target[1]]:
-                await self._run(self._buffers.pop(target).discard_files)
-            self._actions.append((name, step))
-            self._state = replace(self._state, loads=self._state.loads | {name: "?"})
         buffer = await self._get_buffer(batch)
         rows, deletes = buffer.convert_batch(batch)
         if self._shard.version_field and buffer.key:
@@ -202,15 +212,26 @@ class LakeSink(Sink[OptionsT]):
             await self._run(refuse_outdated_rows, table, batch, rows, buffer.key, self._shard.version_field)
         buffer.add_rows(rows, deletes)
         self._records += len(batch.records)
-        if step.action == "truncate" and self._is_mirror:
-            await self._run(buffer.add_truncation)
-        elif step.action == "swap" and self._is_mirror:
-            self._actions.append((name, step))
-        elif not (batch.records or self._shard.changes) and batch.start is None and batch.end is None:
+        if not (batch.records or self._shard.changes) and batch.start is None and batch.end is None:
             await self.commit(None, Checkpoint())  # an empty stream gets no commit from the node, but needs its table
         if sum(at.buffered_bytes for at in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
+
+    async def _apply_action(self, name: str, step: ChangeStep) -> None:
+        """The batch of an action has neither the columns nor the key of its table, so it must not create a buffer."""
+        await self._open_table(name)
+        if step.action == "begin":
+            for target in [target for target in self._buffers if target[0] == name and target[1]]:
+                await self._run(self._buffers.pop(target).discard_files)
+            self._truncated = {target for target in self._truncated if target[0] != name or not target[1]}
+            self._state = replace(self._state, loads=self._state.loads | {name: "?"})
+        if step.action != "truncate":
+            self._actions.append((name, step))
+        elif buffer := self._buffers.get((name, step.load)):
+            await self._run(buffer.add_truncation)
+        else:
+            self._truncated.add((name, step.load))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         self._is_committing = True
@@ -218,10 +239,12 @@ class LakeSink(Sink[OptionsT]):
         self._is_committing = False
 
     def _commit_files(self, expected: Position, to: Checkpoint) -> None:
-        from plugins.lakes.publishing import join_staged
+        from plugins.lakes.publishing import TRUNCATION, join_staged
 
         shard, staged = self._shard, {target: buffer.take_files() for target, buffer in self._buffers.items()}
-        records, actions, self._records, self._actions = self._records, self._actions, 0, []
+        staged |= {target: join_staged([TRUNCATION, staged.get(target, StagedRows())]) for target in self._truncated}
+        staged = {(name, step.load): StagedRows() for name, step in self._actions if step.action == "swap"} | staged
+        records, actions, self._records, self._actions, self._truncated = self._records, self._actions, 0, [], set()
         attempts: list[ShardState] = []
 
         def advance_shard(old: ShardState) -> ShardState:

@@ -19,8 +19,9 @@ from plugins.files.formats.parquet_tables import conform_table, group_rows, open
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.partitions import MAX_PARTITIONS, NULL_PARTITION, TIME_UNITS, split_time_unit
 from plugins.lakes.state import StagedFile, StagedRows
-from plugins.lakes.table import DataFile, LakeTable
+from plugins.lakes.table import DataFile, LakeTable, PartPath, Snapshot
 
+FIELD_ID = b"PARQUET:field_id"
 _PARTITION_KINDS = (*types.INTEGER_RANGES, "boolean", "text", "date", "null")
 _NEW_PARTITION_REMEDY = "the table is partitioned by it, so name another field in `partition`, or choose a new table"
 _TIME_KINDS = ("datetime", "timestamp", "null")
@@ -97,14 +98,23 @@ class RowBuffer:
 
     Args:
         table: Its options are those of a sink.
+        snapshot: Its current version.
         stored: The columns that the table has, and its key; none unless the sink upserts.
         partition: What to partition the files by.
         is_mirror: Records whose `_change` is "delete" remove rows.
 
     """
 
-    def __init__(self, table: LakeTable[Any], stored: Schema, partition: Sequence[str], *, is_mirror: bool) -> None:
-        self._table, self._partition, self.key = table, partition, stored.key
+    def __init__(
+        self,
+        table: LakeTable[Any],
+        snapshot: Snapshot | None,
+        stored: Schema,
+        partition: Sequence[str],
+        *,
+        is_mirror: bool,
+    ) -> None:
+        self._table, self._snapshot, self._partition, self.key = table, snapshot, partition, stored.key
         self._drops_changes = is_mirror and table.options.on_delete == "delete"
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
@@ -150,6 +160,10 @@ class RowBuffer:
             nulls = table[name].is_null() if name in table.column_names else pa.repeat(True, len(table))
             reason = "is part of the key" if name in key else "its column is NOT NULL"
             _refuse_rows(batch, nulls if name in key else pc.and_not(nulls, deletes), f"{name}: is null, but {reason}")
+        for name, *path in self._snapshot.required_parts if self._snapshot else ():
+            if name in table.column_names:
+                nulls = pa.array([_has_null(at, (*path,)) for at in arrow.list_json_values(table[name])], pa.bool_())
+                _refuse_rows(batch, nulls, f"{name}: has a null inside, where its column is NOT NULL")
         for name, unit in self._list_partition_fields() if len(table) else ():
             if (column := self._evolution.schema.index_fields().get(name)) is None:
                 remedy = "check its name" if self._table.options.partition else _NEW_PARTITION_REMEDY
@@ -188,9 +202,9 @@ class RowBuffer:
         buffered, self._tables, self.buffered_bytes = self._tables, [], 0
         if not buffered:
             return
-        schema = arrow.to_arrow_schema(Schema(tuple(at for at in self._list_columns() if at.type != types.NULL)))
-        if not schema:
+        if not (columns := tuple(at for at in self._list_columns() if at.type != types.NULL)):
             raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
+        schema = self._table.build_file_schema(self._snapshot, Schema(columns))
         rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])
         deletes, key = pa.chunked_array([flags for _, flags in buffered]), self._spell_names(self.key)
         deleted = rows.slice(0, 0)
@@ -229,6 +243,18 @@ class RowBuffer:
     def discard_files(self) -> None:
         files, self._files, self._tables, self.buffered_bytes = self._files, [], [], 0
         self._table.store.remove_files(file.name for file in files)
+
+
+def _has_null(value: Any, path: PartPath) -> bool:
+    """Check for a null at the end of a path of `Snapshot.required_parts`."""
+    match value, path:
+        case _, []:
+            return value is None
+        case dict(), [str(name), *_]:
+            return _has_null(value.get(name), path[1:])
+        case list() | tuple(), [None | int() as index, *_]:
+            return any(_has_null(item, path[1:]) for item in (value if index is None else value[index:]))
+    return False
 
 
 def _cut_time(value: Any, unit: str) -> Any:

@@ -1,8 +1,8 @@
 """The operations that a table format supplies. Everything else is the same for all formats.
 
 A table is a list of Parquet files with a schema. The base writes these files into the folder `path`, and the format
-only commits them. Rows are changed by replacing whole files (copy on write). The files have no field ids, so their
-columns are matched by name, and they may lack columns that were added later. All methods but `open` run in threads.
+only commits them. Rows are changed by replacing whole files (copy on write). Files may lack columns that were added
+later. All methods but `open` run in threads.
 """
 
 from abc import ABC, abstractmethod
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
+PartPath = tuple[Any, ...]
 DELETED_AT, PLACEHOLDER = "_deleted_at", "{stream}"
 MAX_DECIMAL_DIGITS = 38
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
@@ -149,6 +150,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         files: All its data files.
         marker: The last `TableCommit.marker` of this writer; 0 if it has none.
         obstacle: Why the format cannot write to this table, such as "it has constraints"; "" if it can.
+        required_parts: The paths to values inside columns that must not be null. A path begins with the column, and
+            has the name for a field of a struct, None for all items of a list or a map, and 1 for a value of a map.
         handle: For the format's own use.
 
     """
@@ -159,6 +162,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     files: Sequence[DataFile] = ()
     marker: int = 0
     obstacle: str = ""
+    required_parts: Sequence[PartPath] = ()
     handle: Any = None
 
     @property
@@ -233,6 +237,16 @@ class LakeTable(ABC, Generic[OptionsT]):
         is_text = source.kind in ("time", "duration", "interval", "uuid", "json", "struct")
         return types.TEXT if is_text else Type(source.kind)
 
+    def build_file_schema(self, snapshot: Snapshot | None, schema: Schema) -> "pa.Schema":
+        """Return the schema of new files, if a commit on top of the snapshot gives the table these columns.
+
+        Override it to add field ids. A staged file whose ids turn out to be wrong is written again.
+        """
+        from collect_node.plugin.arrow import to_arrow_schema
+
+        del snapshot
+        return to_arrow_schema(Schema(tuple(Field(at.name, at.type) for at in schema.fields)))
+
     @abstractmethod
     def load(self, version: int | None = None) -> Snapshot | None:
         """Read the current snapshot, or an earlier one. Returns None if the table does not exist."""
@@ -262,6 +276,25 @@ class LakeTable(ABC, Generic[OptionsT]):
         """
         del snapshot
         return read_parquet(self.store, file.name, columns)
+
+
+def list_required_parts(stored: Any, path: PartPath = ()) -> Iterator[PartPath]:
+    """Find `Snapshot.required_parts` in a type of Delta Lake or Iceberg, as its JSON form has it."""
+    parts: list[tuple[PartPath, Any, bool]] = []
+    match stored:
+        case {"fields": fields}:
+            parts = [((at["name"],), at["type"], at.get("required") or at.get("nullable") is False) for at in fields]
+        case {"elementType": item, "containsNull": is_nullable}:
+            parts = [((None,), item, not is_nullable)]
+        case {"valueType": value, "valueContainsNull": is_nullable}:
+            parts = [((None, 1), value, not is_nullable)]
+        case {"element": item, "element-required": is_required}:
+            parts = [((None,), item, is_required)]
+        case {"value": value, "value-required": is_required}:
+            parts = [((None, 1), value, is_required)]
+    for steps, inner, is_required in parts:
+        yield from [path + steps] if is_required and path else ()
+        yield from list_required_parts(inner, path + steps)
 
 
 def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = None) -> Iterator["pa.Table"]:

@@ -1,6 +1,7 @@
 """The sink and the source with catalogs, and with the tables of other programs. See also `tests.plugins.lakes`."""
 
 import asyncio
+import contextlib
 import datetime as dt
 import uuid
 from typing import Any
@@ -110,6 +111,18 @@ async def test_values_survive_the_rewrite_of_their_file(place: Place, data: st.D
     await load_run(place, 2, [{"id": 0}], schema, **UPSERT)
     found = [row["v.w"] for row in await collect_rows(place)][1:]
     assert to_json_value([at if at is None else convert_value(at, kind) for at in found]) == to_json_value(values)
+
+
+@pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+async def test_values_stay_in_a_column_whose_name_is_used_again(place: Place) -> None:
+    schema = build_schema(id="int32", v="struct<a: int32, b: int32>", m="map<text, list<int32>>", gone="text")
+    await load_run(place, 1, [{"id": 1, "v": {"a": 1, "b": 2}, "m": [("k", [3])], "gone": "x"}], schema)
+    with contextlib.closing(place.open_catalog()) as catalog:
+        table = catalog.load_table("sales.orders")
+        table.update_schema().rename_column("v", "w").delete_column("gone").commit()
+        table.update_schema().add_column("v", StringType()).add_column("gone", StringType()).commit()
+    wanted = {"id": 1, "w": {"a": 1, "b": 2}, "m": [("k", [3])], "v": None, "gone": None}
+    assert place.read_rows() == await collect_rows(place) == [wanted]
 
 
 @pytest.mark.parametrize("place", ["sqlite"], indirect=True)

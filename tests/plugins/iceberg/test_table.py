@@ -27,9 +27,11 @@ SCHEMA = build_schema(id="int64", name="text")
 NOON = dt.datetime(1969, 7, 20, 12, tzinfo=dt.UTC)
 
 
-def stage_file(table: IcebergTable, rows: list[dict[str, Any]], schema: Schema = SCHEMA, **partition: Any) -> DataFile:
+def stage_file(
+    table: IcebergTable, base: Snapshot | None, rows: list[dict[str, Any]], schema: Schema = SCHEMA, **partition: Any
+) -> DataFile:
     columns = {at.name: arrow.build_array([row.get(at.name) for row in rows], at.type) for at in schema.fields}
-    pq.write_table(pa.table(columns), data := io.BytesIO())
+    pq.write_table(pa.table(columns, table.build_file_schema(base, schema)), data := io.BytesIO())
     name, ids = table.store.write_new_file(f"{uuid.uuid4()}.parquet", data.getvalue()), [row["id"] for row in rows]
     return DataFile(name, len(rows), len(data.getvalue()), partition, {"id": (min(ids), max(ids), 0)})
 
@@ -43,7 +45,9 @@ async def load(table: IcebergTable, version: int | None = None) -> Snapshot:
 async def add_row(table: IcebergTable, number: int, *, replaces: bool = False) -> None:
     base = await asyncio.to_thread(table.load)
     removed = base.files if base and replaces else ()
-    change = TableCommit(schema=SCHEMA, added=[stage_file(table, [{"id": number}])], removed=removed, marker=number)
+    change = TableCommit(
+        schema=SCHEMA, added=[stage_file(table, base, [{"id": number}])], removed=removed, marker=number
+    )
     assert await asyncio.to_thread(table.commit, base, change)
 
 
@@ -60,7 +64,7 @@ async def test_stale_writer_cannot_commit(place: Place) -> None:
     table, frozen = await place.open_table(), await place.open_table()
     assert await asyncio.to_thread(frozen.load) is None
     await add_row(table, 1)
-    change = TableCommit(schema=SCHEMA, added=[stage_file(frozen, [{"id": 9}])], marker=9)
+    change = TableCommit(schema=SCHEMA, added=[stage_file(frozen, None, [{"id": 9}])], marker=9)
     assert not await asyncio.to_thread(frozen.commit, None, change)
     base = await load(frozen)
     await add_row(table, 2)
@@ -73,7 +77,7 @@ async def test_one_of_racing_writers_commits(place: Place) -> None:
     tables = [await place.open_table() for _ in range(4)]
     for count in (1, 2):
         base = await asyncio.to_thread(tables[0].load)
-        changes = [TableCommit(schema=SCHEMA, added=[stage_file(table, [{"id": count}])]) for table in tables]
+        changes = [TableCommit(schema=SCHEMA, added=[stage_file(table, None, [{"id": count}])]) for table in tables]
         commits = (asyncio.to_thread(at.commit, base, change) for at, change in zip(tables, changes, strict=True))
         assert sum(await asyncio.gather(*commits)) == 1
     assert list_ids(place) == [1, 2]
@@ -98,7 +102,7 @@ async def test_old_snapshots_stay_readable_after_types_change(place: Place) -> N
     first = await load(table)
     schema = build_schema(id="int64", tags="list<struct<a: date, b: map<text, float64>>>", **{"a.b c": "int32"})
     row = {"id": 2, "tags": [{"a": NOON.date(), "b": [("x", 0.5)]}], "a.b c": 7}
-    added = [stage_file(table, [row], schema, **{"a.b c": 7})]
+    added = [stage_file(table, first, [row], schema, **{"a.b c": 7})]
     change = TableCommit(schema=schema, partition=["a.b c"], added=added, removed=first.files)
     assert await asyncio.to_thread(table.commit, first, change)
     second = await load(table)
@@ -121,8 +125,8 @@ async def test_old_snapshots_stay_readable_after_types_change(place: Place) -> N
 async def test_readers_find_rows_by_partition(place: Place, kind: str, value: Any, unit: str, part: str) -> None:
     table, schema, entry = await place.open_table(), build_schema(id="int64", at=kind), f"at:{unit}".rstrip(":")
     added = [
-        stage_file(table, [{"id": 1, "at": value}], schema, **{entry: part or to_json_value(value)}),
-        stage_file(table, [{"id": 2}], schema, **{entry: None}),
+        stage_file(table, None, [{"id": 1, "at": value}], schema, **{entry: part or to_json_value(value)}),
+        stage_file(table, None, [{"id": 2}], schema, **{entry: None}),
     ]
     assert table.commit(None, TableCommit(schema=schema, partition=[entry], added=added))
     snapshot = await load(table)
@@ -136,7 +140,7 @@ async def test_readers_find_rows_by_partition(place: Place, kind: str, value: An
 @pytest.mark.parametrize("place", [KINDS[1], KINDS[3]], indirect=True)
 async def test_expiry_deletes_only_files_that_no_snapshot_needs(place: Place) -> None:
     table = await place.open_table()
-    staged = stage_file(table, [{"id": 0}])
+    staged = stage_file(table, None, [{"id": 0}])
     for number in range(1, 6):
         await add_row(table, number, replaces=number < 5)
     judge = place.load_table()

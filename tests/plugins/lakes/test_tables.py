@@ -7,9 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pyarrow as pa
 import pytest
+from deltalake import DeltaTable
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from pyiceberg.catalog.sql import SqlCatalog
 
 from collect_node.plugin import (
     Batch,
@@ -38,6 +41,7 @@ from collect_node.plugin.testing import (
     make_records,
 )
 from collect_node.plugin.values import convert_value, to_json_value
+from plugins.changes.follower import build_record_schema
 from plugins.lakes import merging
 from plugins.lakes.sink import LakeSink
 from tests.plugins.generated_types import TYPES, generate_values
@@ -133,6 +137,33 @@ async def test_a_full_run_finds_deleted_rows(lake: Lake, on_delete: str, ids: li
         await lake.load([{"id": at} for at in run], replaces=True, options={"on_delete": on_delete}, **UPSERT)
     assert [row["id"] for row in lake.read_rows()] == ids
     assert [row["id"] for row in lake.read_rows() if row.get("_deleted_at")] == [1] * (on_delete == "soft_delete")
+
+
+async def test_shards_with_different_columns_make_one_table(lake: Lake) -> None:
+    """Each shard guesses the field ids of its files."""
+    rows: list[Record] = [{"id": 0, "a": [1], "b": 2}, {"b": 3, "c": 4, "a": [5], "id": 1}]
+    for number, row in enumerate(rows):
+        schema = build_schema(**{name: "list<int64>" if name == "a" else "int64" for name in row})
+        run = await lake.stage_run([row], schema=schema, run="run", shard=str(number))
+    await (await lake.create_sink()).publish(msgspec.structs.replace(run, shards=["0", "1"], records=2))
+    assert lake.read_rows() == [rows[0] | {"c": None}, rows[1]]
+
+
+async def test_nulls_inside_a_column_are_refused_where_the_table_forbids_them(lake: Lake) -> None:
+    number = pa.field("n", pa.int64(), nullable=False)
+    columns = {"s": pa.struct([number]), "l": pa.list_(number), "m": pa.map_(pa.string(), number)}
+    schema, options = pa.schema(columns), dict[str, Any]()
+    if lake.kind is FORMATS["delta"]:
+        DeltaTable.create(lake.root / "t", schema)
+    else:
+        options = {"catalog": {"url": "sqlite:catalog.db"}}
+        with SqlCatalog("default", uri=f"sqlite:///{lake.root}/catalog.db") as catalog:
+            catalog.create_namespace("default")
+            catalog.create_table("default.t", schema, location=f"{lake.root}/t")
+    await lake.load([{"s": {"n": 1}, "l": [1], "m": [("k", 1)]}, {"s": None, "l": [], "m": None}], options=options)
+    for name, value in (("s", {"n": None}), ("l", [1, None]), ("m", [("k", None)])):
+        with pytest.raises(RecordsRefused, match=f"{name}: has a null inside"):
+            await lake.load([{name: value}], options=options)
 
 
 async def test_both_zeros_are_one_key(lake: Lake) -> None:
@@ -236,13 +267,13 @@ async def test_a_repair_rewrites_rows_unless_they_have_changed(lake: Lake) -> No
 class Mirror:
     """Sends changes to the tables `keyed` and `plain`, of which only the first has a key."""
 
-    def __init__(self, lake: Lake, on_delete: str) -> None:
-        self._lake, self._on_delete = lake, on_delete
+    def __init__(self, lake: Lake, on_delete: str, **options: Any) -> None:
+        self._lake, self._options = lake, {"on_delete": on_delete, "compact_files": 4, **options}
         self.position: int | None = None
 
     async def open(self) -> LakeSink[Any]:
         async def create_sink(name: str) -> LakeSink[Any]:
-            return await self._lake.create_sink(name, on_delete=self._on_delete, compact_files=4)
+            return await self._lake.create_sink(name, **self._options)
 
         sink = await self._lake.kind.sink.create_change_sink(create_sink, is_shared=False)
         assert sink is not None
@@ -253,6 +284,8 @@ class Mirror:
     async def write(self, table: str, *records: Record, **step: Any) -> None:
         key = ("id",) if table == "keyed" else ()
         schema = build_schema(key, id="int64", v="text", _change="text", _changed_at="timestamp")
+        if "action" in step:
+            schema = build_record_schema(Schema(), mirrors=True)
         await self.sink.write(Batch(table, [*records], None, None, schema=schema, change=ChangeStep(**step)))
 
     async def commit(self) -> None:
@@ -294,6 +327,22 @@ async def test_a_mirror_follows_random_changes(lake: Lake, on_delete: str) -> No
     assert len({row["id"] for row in kept}) == len(kept) >= len(rows) + (on_delete != "delete")
     assert all(row["v"] for row in kept)
     assert sum(bool(row.get("_deleted_at")) for row in kept) == (len(kept) - len(rows)) * (on_delete == "soft_delete")
+
+
+async def test_a_mirror_keeps_its_key_and_its_partitioning_after_an_action(lake: Lake) -> None:
+    mirror = Mirror(lake, "delete", partition=["v", "other"])
+    for action, load in (("begin", "load"), ("truncate", "")):
+        await mirror.open()
+        await mirror.write("keyed", action=action, load=load)
+        for value in ("old", action):
+            await mirror.write("keyed", {"id": 1, "v": value, "_change": "update"}, load=load)
+            await mirror.commit()
+        if load:
+            await mirror.open()
+            await mirror.write("keyed", action="swap", load=load)
+            await mirror.commit()
+        assert mirror.read_live("keyed") == [(1, action)]
+        assert [*lake.root.glob(f"keyed/v={action}/*.parquet")]
 
 
 async def test_a_mirror_without_a_key_deletes_one_equal_row(lake: Lake) -> None:

@@ -23,7 +23,7 @@ SHOP = """
 """
 CHANGES = """
     UPDATE notes SET n = 0 WHERE id = 1; UPDATE notes SET id = 20 WHERE id = 2; DELETE FROM notes WHERE id = 3;
-    TRUNCATE tags; INSERT INTO tags VALUES (2)
+    TRUNCATE tags; INSERT INTO tags VALUES (2), (3); DELETE FROM tags WHERE id = 3; UPDATE tags SET id = 2
 """
 
 
@@ -94,6 +94,7 @@ def test_a_database_is_copied_and_mirrored(postgresql_logical: str, lake_format:
     with follow_source(shop, f"{lake_format}:mirror"):
         wait_for(lambda: is_equal("mirror"))
         run_psql(shop, CHANGES)
+        wait_for(lambda: read_table("mirror/nothing").column_names == ["id"])
         wait_for(lambda: is_equal("mirror"))
         run_psql(shop, "ALTER TABLE notes DROP tag, ADD more int DEFAULT 1")
         wait_for(lambda: read_table("mirror/notes").column_names[-3:] == ["at", "extra", "more"])
