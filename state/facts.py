@@ -340,6 +340,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
 
     notes: values that later runs pass to the source, by name.
     schema: the types that the plan has inferred for its shards.
+    warnings: what the plugins had to say while they planned.
     """
 
     token: Token
@@ -348,6 +349,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
     notes: dict[str, Any] = {}
     schema: Any = None
     streams: list[StreamPlan] = []
+    warnings: tuple[str, ...] = ()
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):

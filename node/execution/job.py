@@ -27,6 +27,7 @@ from collect_node.plugin import (
 )
 from node.core.protocol.jobs import (
     Job,
+    JobCounts,
     JobReport,
     explain_missing_cursor,
     explain_unusable_run,
@@ -46,6 +47,7 @@ from node.execution.trial import read_short_sample
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.registry import format_plugin_error
+from state.facts import merge_schema_changes
 
 MAX_MESSAGE_LENGTH = 1000
 """Characters of an error text that are kept, because every replica stores it."""
@@ -246,6 +248,8 @@ class JobRun:
             return self._describe_early_stop()
         finally:
             self._step = planner.step
+        counts = planner.published.get("counts", JobCounts())
+        warnings = merge_schema_changes(self.plugins.notices.warnings, counts.warnings)
         return {
             "state": "planned",
             "plans": plan.shards,
@@ -254,6 +258,7 @@ class JobRun:
             "schema": plan.schema,
             "stream_plans": plan.streams,
             **planner.published,
+            "counts": msgspec.structs.replace(counts, warnings=warnings),
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:

@@ -258,7 +258,8 @@ class ResultRecorder:
             return
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
-        plan = RunPlan(run.token, shards, run.step.node or "", report.notes, report.schema, [*report.stream_plans])
+        node, warnings = run.step.node or "", report.counts.warnings
+        plan = RunPlan(run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings)
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True

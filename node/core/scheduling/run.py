@@ -92,7 +92,7 @@ class LiveRun:
             self.load_ms, self.upstream = fact.load_ms or fact.started_ms, fact.upstream
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
-            self.adopt_plan(plan.shards, plan.schema, plan.streams)
+            self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
@@ -113,8 +113,16 @@ class LiveRun:
         if not self.published:
             self.shards = ShardSet()
 
-    def adopt_plan(self, shards: list[PlannedShard], schema: Any = None, streams: Sequence[StreamPlan] = ()) -> None:
+    def adopt_plan(
+        self,
+        shards: list[PlannedShard],
+        schema: Any = None,
+        streams: Sequence[StreamPlan] = (),
+        warnings: tuple[str, ...] = (),
+    ) -> None:
         self.shards, self.schema = ShardSet(shards), schema
+        if warnings:
+            self.shards.add_totals(Totals(warnings=warnings))
         self.phase = "shards"
         if streams and streams[0].name:
             self.stream_runs = RunStreams(streams, self.shards, self.min_records)
@@ -147,6 +155,7 @@ class LiveRun:
         The ledger keeps their ends. A steward that takes over therefore publishes, and finds the loss again.
         """
         before, self.shards = self.shards, ShardSet(shard.plan for shard in self.shards.values())
+        self.shards.add_totals(Totals(warnings=before.sum_totals().warnings))
         for key, shard in self.shards.items():
             if key in lost:
                 shard.attempt = before[key].attempt + 1
