@@ -35,9 +35,12 @@ class Place:
     def put(self, path: str, data: bytes) -> None:
         self._objects.put(path, data)
 
+    def list_names(self, folder: str = "") -> list[str]:
+        return [meta["path"] for meta in self._objects.list(folder or None).collect()]
+
     def read_files(self, folder: str = "") -> dict[str, bytes]:
         """Read all files below a folder, without our own code."""
-        paths = [meta["path"] for meta in self._objects.list(folder or None).collect()]
+        paths = self.list_names(folder)
         return {path.removeprefix(folder).lstrip("/"): bytes(self._objects.get(path).bytes()) for path in paths}
 
     def download(self, folder: str, to: Path) -> None:
@@ -49,7 +52,7 @@ class Place:
         return BucketStore(Bucket(f"{self.base}/{folder}", *self.options.values(), ""))  # type: ignore[call-arg]  # one
 
     def _clear(self) -> None:
-        self._objects.delete([meta["path"] for meta in self._objects.list().collect()])
+        self._objects.delete(self.list_names())
 
 
 class Files(Place):
@@ -83,6 +86,9 @@ class SftpFolder(Place):
         (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
         (self.folder / path).write_bytes(data)
         os.utime(self.folder / path, (time.time() - 100_000,) * 2)
+
+    def list_names(self, folder: str = "") -> list[str]:
+        return [f"{parent}/{name}" for parent, _, names in os.walk(self.folder / folder) for name in names]
 
     def read_files(self, folder: str = "") -> dict[str, bytes]:
         files = (file for file in (self.folder / folder).rglob("*") if file.is_file())

@@ -34,6 +34,8 @@ MAX_WAIT_SECONDS = 30.0
 """How long a run that needs all files waits for them, besides `min_age`."""
 UPLOAD_BLOCK_BYTES = 1024
 """SFTP clients send multiples of this size, so a stalled upload usually ends at one."""
+REQUEST_BYTES = (16_384, 261_120)
+"""The writes of most clients, and of OpenSSH, are multiples of these. A complete file hardly ever ends at one."""
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "ceph", "9p", "fuse", "virtiofs", "lustre", "gfs", "gpfs")
 
 
@@ -84,7 +86,19 @@ class CompleteFiles(FileLocation):
             )
         if rules.need != "any":
             self._report_skipped(waits, temporary)
+        if rules.need == "all" and (recent := [file.name for file in complete if self._may_be_stalled(file)]):
+            self._warn(
+                f"{_name_files(recent[0], len(recent))} less than {CUT_OFF_SECONDS / 60:g} minutes old; if an upload "
+                "has only paused, this run lacks the rest. Set the option min_age to the longest pause in seconds"
+            )
         return complete
+
+    def _may_be_stalled(self, file: StoredFile) -> bool:
+        """Only a text file is still valid when its end is missing. Only Linux is expected to tell about writers."""
+        is_text = self._rules.has_lines and not _is_packed(file.name)
+        is_recent = bool(file.stamp) and time.time() - file.modified_at < CUT_OFF_SECONDS
+        is_unusual = file.is_remote or hasattr(fcntl, "F_SETLEASE")
+        return is_text and is_recent and is_unusual and self._rules.min_age is None and detect_writer(file) is None
 
     def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
         for name, (_, reason) in list(waits.items())[:1]:
@@ -116,7 +130,7 @@ class CompleteFiles(FileLocation):
         rested = max(time.time() - file.modified_at, watched)
         rest, reason = rules.min_age or (REST_SECONDS if has_writer is None else CLOSED_SECONDS), "it has just changed"
         if rules.min_age is None and has_writer is None and rest <= rested < CUT_OFF_SECONDS:
-            rest, reason = _judge_end(file, is_text=is_text)
+            rest, reason = _judge_end(file, is_text=is_text, is_read_once=rules.need == "all" and file.is_remote)
         if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:
             return WATCH_SECONDS - watched, "it has just changed"
         return rest - rested, reason
@@ -139,14 +153,16 @@ def _describe_remedy(waits: dict[str, tuple[float, str]]) -> str:
     return "if it is complete, rename it, or end path with its suffix"
 
 
-def _judge_end(file: StoredFile, *, is_text: bool) -> tuple[float, str]:
-    """Return how long a file must rest, judging by how it ends, and the reason."""
+def _judge_end(file: StoredFile, *, is_text: bool, is_read_once: bool) -> tuple[float, str]:
+    """Return how long a file must rest, judging by how it ends, and the reason. `is_read_once`: over SFTP, in full."""
     if not file.size:
         return UNTERMINATED_SECONDS, "it is new and empty"
     ends_with_block = file.size % UPLOAD_BLOCK_BYTES == 0 and not file.name.endswith(".tar")
     cut_off = CUT_OFF_SECONDS, f"it looks cut off, and has changed in the last {CUT_OFF_SECONDS / 60:g} minutes"
     if not is_text:
         return cut_off if ends_with_block else (REST_SECONDS, "")
+    if any(file.size % size == 0 for size in REQUEST_BYTES):
+        return cut_off
     try:
         with translate_read_errors(file.name), file.open() as stream:
             stream.seek(max(file.size - (1 << 16), 0))
@@ -156,7 +172,7 @@ def _judge_end(file: StoredFile, *, is_text: bool) -> tuple[float, str]:
             raise
         return CUT_OFF_SECONDS, "it has just changed"
     if tail.endswith((b"\n", b"\r")):
-        return (UNTERMINATED_SECONDS if ends_with_block else REST_SECONDS), "it has just changed"
+        return (UNTERMINATED_SECONDS if ends_with_block or is_read_once else REST_SECONDS), "it has just changed"
     if ends_with_block or _is_cut_line(tail.splitlines()):
         return cut_off
     return UNTERMINATED_SECONDS, "it has just changed, and its last line has no end"

@@ -90,6 +90,23 @@ async def test_a_stalled_upload_is_not_read(server: SftpFolder, tmp_path: Path, 
     assert await inbox.run() == [{"id": "-1", "town": "Ulm"}]
 
 
+async def test_a_full_run_reports_an_upload_that_may_have_stalled_at_a_line_end(
+    server: SftpFolder, tmp_path: Path
+) -> None:
+    async def list_warnings(size: int, age: float, **options: Any) -> list[str]:
+        inbox = Inbox(tmp_path, path=f"{server.base}/a.csv", **server.options, **options)
+        (tmp_path / "a.csv").write_bytes(b"a,b\n" + b"1,2\n" * (size // 4 - 1))
+        os.utime(tmp_path / "a.csv", (time.time() - age,) * 2)
+        assert len(await inbox.run("full")) == size // 4 - 1
+        return inbox.warnings
+
+    assert "a.csv is less than 10 minutes old" in (await list_warnings(40, 60))[0]
+    assert await list_warnings(40, 60, min_age=30) == await list_warnings(40, 700) == []
+    for size in (32_768, 261_120):
+        with pytest.raises(Retryable, match="it looks cut off"):
+            await list_warnings(size, 60)
+
+
 async def test_a_file_that_grows_after_the_plan_is_noticed(server: SftpFolder, tmp_path: Path) -> None:
     server.put("a.csv", CSV)
     with pytest.raises(Permanent, match="have changed"):
