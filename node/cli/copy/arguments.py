@@ -141,6 +141,8 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         _follow_source(task, registry, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
+    if arguments.follow and sink.get("mode") == "append":  # a history deletes nothing
+        sink.pop("on_delete", None)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table
         sink |= (

@@ -113,3 +113,12 @@ def test_the_table_of_a_file_may_name_a_schema(
     assert "collect run a --wait" in advice
     assert "collect connections add NAME URL" in advice
     assert "To run it regularly" not in advice
+
+
+@pytest.mark.parametrize(("more", "on_delete"), [([], "delete"), (["--set", "sink.mode=append"], None)])
+def test_a_database_may_get_a_history(more: list[str], on_delete: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
+    monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
+    addresses = ["postgresql://me@127.0.0.1/shop", "clickhouse://127.0.0.1/olap"]
+    assert run_command(["copy", *addresses, "--follow", *more, "--save", "t.toml"]) == 0
+    assert tomllib.loads(Path("t.toml").read_text())["sink"].get("on_delete") == on_delete
