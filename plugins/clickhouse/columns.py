@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Schema, Type, parse_type, types
+from collect_node.plugin import Field, Permanent, Schema, Type, parse_type, types
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
 
 MARK = "collect-node"
@@ -34,6 +34,7 @@ class Table(msgspec.Struct, kw_only=True):
         sorted_by: Its sorting key as SQL. `schema.key` has the columns in it.
         native: Column -> its type as SQL.
         computed: The columns that take no values.
+        feeds: The materialized views that an insert into it would fill.
 
     """
 
@@ -45,15 +46,16 @@ class Table(msgspec.Struct, kw_only=True):
     schema: Schema = Schema()
     native: dict[str, str] = {}
     computed: set[str] = set()
+    feeds: list[str] = []
 
 
 async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Table]:
     """Describe those of the tables that exist."""
     among = f"IN ({', '.join(map(quote_text, ['', *names]))}) AND database = currentDatabase()"
-    listed = f"SELECT name, engine, total_rows, comment, sorting_key FROM system.tables WHERE name {among}"
+    listed = "SELECT name, engine, total_rows, comment, sorting_key, dependencies_table FROM system.tables"
     tables = {
-        name: Table(name=name, engine=engine, rows=_to_count(rows), is_made=comment == MARK, sorted_by=order)
-        for name, engine, rows, comment, order in await db.fetch_rows(listed)
+        name: Table(name=name, engine=engine, rows=_to_count(rows), is_made=comment == MARK, sorted_by=order, feeds=fed)
+        for name, engine, rows, comment, order, fed in await db.fetch_rows(f"{listed} WHERE name {among}")
     }
     selected = "table, name, type, comment, is_in_sorting_key, default_kind"
     columns = f"SELECT {selected} FROM system.columns WHERE table {among} ORDER BY position"
@@ -68,6 +70,14 @@ async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Tab
             table.native[name] = native
             table.computed |= {name} if default in ("ALIAS", "MATERIALIZED") else set()
     return tables
+
+
+async def require_nanosecond_range(db: Connection, table: Table, name: str, remedy: str) -> None:
+    """Raise Permanent if a column has a time that the server would change when it casts it to nanoseconds."""
+    seconds = f"toUnixTimestamp64Milli(toDateTime64({quote_name(name)}, 3, 'UTC')) / 1000"
+    if await db.count_rows(f"{quote_name(table.name)} WHERE abs({seconds}) >= {2**63 // 10**9}"):
+        problem = "needs nanoseconds, but has a time outside the years 1677 to 2262 that they can hold"
+        raise Permanent(f"column {name!r} {problem}; {remedy}", code="value")
 
 
 def _to_count(rows: int | str | None) -> int | None:

@@ -30,6 +30,8 @@ _ERROR_CODES = {
 }
 """The server's numbers for the errors that a retry cannot fix."""
 _QUERY_IS_RUNNING = 216
+_LZ4_LEVEL = -20
+"""It takes about half the time of the default level, for a tenth more bytes."""
 
 
 class ClickHouseOptions(PluginOptions, kw_only=True):
@@ -93,10 +95,11 @@ class Connection:
         import pyarrow as pa
 
         def send_table(client: Any) -> None:
-            data, options = pa.BufferOutputStream(), pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+            options = pa.ipc.IpcWriteOptions(compression=pa.Codec("lz4", _LZ4_LEVEL), use_threads=False)
+            data = pa.BufferOutputStream()  # the driver would send `bytes` again if the answer is lost
             with pa.ipc.new_stream(data, table.schema, options=options) as writer:
                 writer.write_table(table)
-            client.raw_insert(quote_name(name), None, data.getvalue().to_pybytes(), fmt="ArrowStream")
+            client.raw_insert(quote_name(name), None, data.getvalue(), fmt="ArrowStream")
 
         client = await self._get_client()
         with self._translate_errors():

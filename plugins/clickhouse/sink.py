@@ -7,8 +7,8 @@ become visible with each commit. An upsert that must replace the stored rows wai
 import asyncio
 import contextlib
 import hashlib
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Literal
 
 from msgspec.structs import replace
 
@@ -18,7 +18,6 @@ from collect_node.plugin import (
     CollectError,
     Columns,
     Field,
-    InvalidOption,
     Permanent,
     PluginContext,
     Position,
@@ -30,14 +29,12 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     SinkHistory,
-    about,
     parse_type,
-    types,
 )
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import OptionProblem, PluginUsage, report_ignored
+from collect_node.plugin.options import OptionProblem, PluginUsage
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_fields
 from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
@@ -46,6 +43,7 @@ from plugins.clickhouse.state import COUNTS, VERSIONS, Run, Shard, State, StateS
 from plugins.clickhouse.tables import StagedWrite, TablePreparer, count_lasting_rows, describe_loss, find_storage
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication, rank_run
+from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
 
 PLACEHOLDER = "{stream}"
 _REPAIR_ATTEMPTS = 5
@@ -65,43 +63,16 @@ _SETTINGS = {
 
 
 class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
-    table: Annotated[
-        str,
-        about(
-            "The table. It is created if it is missing. `{stream}` stands for the name of the stream.",
-            "orders",
-            "shop_{stream}",
-            min_length=1,
-        ),
-    ]
-    types: Annotated[
-        dict[str, str],
-        about(
-            "The [types](../types.md) of new columns. By default they follow the source.", {"price": "decimal(10,2)"}
-        ),
-    ] = {}
-    on_delete: Annotated[
-        Literal["delete"] | None,
-        about(
-            "With `upsert`: `delete` lets a full run remove the rows that the source no longer has. A mirror always "
-            "removes deleted rows.",
-            "delete",
-        ),
-    ] = None
+    table: TableName
+    types: ColumnTypes = {}
+    on_delete: OnDelete = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.table.startswith(INTERNAL_PREFIX) or not self.table.isprintable():
-            raise InvalidOption("table", "is not a valid name", allowed=f"a name without the prefix {INTERNAL_PREFIX}")
-        for word in self.types.values():
-            try:
-                parse_type(word)
-            except ValueError:
-                raise InvalidOption("types", f"has no type {word!r}", allowed=types.TYPE_WORDS) from None
+        check_table_options(self.table, self.types, INTERNAL_PREFIX)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        if self.on_delete and usage.mode != "upsert":
-            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        return find_ignored_deletes(self.on_delete, usage)
 
 
 class ClickHouseSink(Sink[ClickHouseSinkOptions]):
@@ -235,12 +206,17 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
         if write.name not in self._stagers:
             stored = await find_storage(self._db, write.name)
             await self._preparer.claim_table(write, stored)
+            if stored is not None and stored.feeds:
+                problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
+                self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
             stager = self._stagers[write.name] = TableStager(self._preparer, write, is_mirror=self._is_mirror)
             is_kept = stored is not None and not (write.starts_over and (stored.is_made or write.layout))
             stager.adopt_columns(stored if is_kept else None, self._run.columns)
         return self._stagers[write.name]
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
+        for stager in self._stagers.values():
+            await stager.insert_pending()
         writes = [at.write for at in self._stagers.values() if at.write.staged or at.write.replaces]
 
         async def advance(state: State) -> Sequence[StagedWrite]:
@@ -428,12 +404,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
                 return {key: stored[key].position for key in known if key in stored}
 
     async def read_content(self, task: str) -> SinkContent:
+        state = await self._open_store(task).load_state()
         stored = await find_storage(self._db, self.options.table)
         owner = (await StateStore(self._db, "", self.options.table).read_state()).identity
         has_records = stored is not None and stored.rows != 0
-        return SinkContent(
-            history=await self.read_history(task), has_records=has_records, is_foreign=has_records and owner != task
-        )
+        has_others = stored is not None and count_lasting_rows(stored) > state.min_rows.get(stored.name, math.inf)
+        is_foreign = has_records and (owner != task or has_others)
+        return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
 
     async def take_over(self, task: str) -> None:
         """Let the stored rows count as a run that is older than any other."""
@@ -485,6 +462,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
             await stager.stage_batch(repair.rows, len(repair.deleted))
         except RecordsRefused as error:
             raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
+        await stager.insert_pending()
         is_repaired, attempts = False, iter(range(_REPAIR_ATTEMPTS))
 
         async def advance(state: State) -> Sequence[StagedWrite] | None:

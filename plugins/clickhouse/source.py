@@ -23,7 +23,14 @@ from collect_node.plugin import (
     about,
     types,
 )
-from plugins.clickhouse.columns import Table, describe_tables, format_type, parse_native_type
+from plugins.clickhouse.columns import (
+    Table,
+    describe_tables,
+    format_type,
+    parse_native_type,
+    require_nanosecond_range,
+    unwrap_type,
+)
 from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name, quote_text
 from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
@@ -148,6 +155,9 @@ async def read_table(
     """Yield the rows in the Arrow types of `table.schema`. If they are ordered, the column `_HASH` has their hashes."""
     import pyarrow as pa
 
+    for name, native in table.native.items():
+        if unwrap_type(native).startswith(("DateTime64(7", "DateTime64(8")):
+            await require_nanosecond_range(db, table, name, "read a view that converts it to DateTime64(6)")
     values = [_select_column(name, native) for name, native in table.native.items()]
     selected = ", ".join(f"{value} AS {INTERNAL_PREFIX}{index}" for index, value in enumerate(values))
     final = " FINAL" if table.engine.endswith("ingMergeTree") else ""  # Replacing, Collapsing, Summing and others

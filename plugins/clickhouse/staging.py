@@ -1,7 +1,7 @@
 """Converts the batches for one table, and inserts them into staging tables that no other writer uses.
 
-Each row has its number within the shard in `VERSION`, so rows after the last commit are simply left out. When the
-columns change, a new staging table begins.
+Each row has its number within the shard, or that of its batch's first row, in `VERSION`. So rows after the last
+commit are simply left out. When the columns change, a new staging table begins.
 """
 
 import asyncio
@@ -22,6 +22,8 @@ from plugins.clickhouse.tables import StagedWrite, TablePreparer
 if TYPE_CHECKING:
     import pyarrow as pa
 
+_INSERT_BYTES = 16 << 20
+"""Batches are gathered up to this size, because the server writes and syncs a part for each insert."""
 _DATE_RANGES = {"Date": ("1970-01-01", "2149-06-06"), "DateTime": ("1970-01-01", "2106-02-06")}
 _OLD_RANGE, _FULL_RANGE = ("1900-01-01", "2299-12-31"), ("0001-01-01", "9999-12-31")
 """The days that Date32 and DateTime64 hold in older and in newer servers. They would store others as wrong days."""
@@ -39,6 +41,8 @@ class TableStager:
     def __init__(self, preparer: TablePreparer, write: StagedWrite, *, is_mirror: bool) -> None:
         self._preparer, self._db, self.write, self._is_mirror = preparer, preparer.db, write, is_mirror
         self._table, self._count, self._seen = "", 0, set[str]()
+        self._pending: list[pa.Table] = []
+        self._pending_bytes = 0
         self._days: tuple[str, str] | None = None
         self.columns: list[Field] = []
 
@@ -56,7 +60,7 @@ class TableStager:
         )
 
     async def stage_batch(self, batch: Batch, first: int) -> None:
-        """Insert a batch whose first record has this number. Raises RecordsRefused before it inserts any."""
+        """Add a batch whose first record has this number. Raises RecordsRefused before it adds any."""
         import pyarrow as pa
 
         table = await self.convert_batch(batch)
@@ -69,6 +73,7 @@ class TableStager:
                 raise RecordsRefused([RecordError(at, "no field has a value", code="column") for at in batch.records])
             return
         if columns != self.columns or not self._table:
+            await self.insert_pending()
             self._table, self._count, self.columns = self._preparer.store.name_table(), 0, columns
             await self._db.execute(
                 f"CREATE TABLE {self._table} ({', '.join(map(format_column, columns))}, {VERSION} UInt64, "
@@ -78,7 +83,23 @@ class TableStager:
         self._count += len(batch.records)
         self.write.staged[self._table] = (self._count, end)
         if batch.records:
-            await self._db.insert_table(self._table, table.append_column(VERSION, pa.arange(first, end)))
+            # Only an upsert needs the order within a batch, and a constant is cheaper to compress
+            numbers = pa.arange(first, end) if self.write.layout else pa.repeat(first, end - first)
+            table = table.append_column(VERSION, numbers)
+            if self._pending and self._pending[0].schema != table.schema:
+                await self.insert_pending()
+            self._pending.append(table)
+            self._pending_bytes += table.nbytes
+            if self._pending_bytes >= _INSERT_BYTES:
+                await self.insert_pending()
+
+    async def insert_pending(self) -> None:
+        """Send the batches that were gathered. A commit must call this first."""
+        import pyarrow as pa
+
+        tables, self._pending, self._pending_bytes = self._pending, [], 0
+        if tables:
+            await self._db.insert_table(self._table, pa.concat_tables(tables))
 
     async def stage_deletions(self, keys: Sequence[Sequence[Any]]) -> None:
         """Stage the deletes of keys in JSON form, as the first rows."""
@@ -87,8 +108,8 @@ class TableStager:
         await self.stage_batch(Batch("", records, None, None, schema=schema), 0)
 
     def end_table(self) -> None:
-        """Begin a new staging table with the next batch."""
-        self._table = ""
+        """Begin a new staging table with the next batch, and forget the batches that were not sent."""
+        self._table, self._pending, self._pending_bytes = "", [], 0
 
     async def convert_batch(self, batch: Batch) -> "pa.Table":
         """Return the rows in the types of their columns. Raises RecordsRefused."""
@@ -161,8 +182,10 @@ def _find_outliers(values: "pa.ChunkedArray", column: Field, first: str, last: s
     step = times.DAY if is_date else types.NANOSECONDS[column.type.unit]
     low, high = times.parse_instant(first) // step, (times.parse_instant(last) + times.DAY) // step - 1
     ticks = values.cast(pa.int32() if is_date else pa.int64())
-    is_outside = pc.or_(pc.less(ticks, max(low, 2 - 2**63)), pc.greater(ticks, min(high, 2**63 - 2)))
-    return list(pc.indices_nonzero(is_outside).to_pylist()) if pc.any(is_outside).as_py() else []
+    low, high = max(low, 2 - 2**63), min(high, 2**63 - 2)
+    if all(at is None or low <= at <= high for at in pc.min_max(ticks).as_py().values()):
+        return []
+    return list(pc.indices_nonzero(pc.or_(pc.less(ticks, low), pc.greater(ticks, high))).to_pylist())
 
 
 def _list_changes(batch: Batch) -> list[object]:

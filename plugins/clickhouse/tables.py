@@ -11,7 +11,15 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
-from plugins.clickhouse.columns import MARK, Table, describe_tables, format_column, merge_fields
+from plugins.clickhouse.columns import (
+    MARK,
+    Table,
+    describe_tables,
+    format_column,
+    format_type,
+    merge_fields,
+    require_nanosecond_range,
+)
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name
 from plugins.clickhouse.state import COUNTS, DELETED, DURABLE, LAYOUTS, VERSION, VERSIONS, State, StateStore, Transfer
 
@@ -185,8 +193,12 @@ class TablePreparer:
     ) -> None:
         values = {VERSION: version, DELETED: DELETED} if transfer.layout else {}
         floats = {field.name for field in fields if field.type == types.FLOAT64}
+        precise = {field.name for field in fields if format_type(field.type).startswith("DateTime64(9")}
         for field in source.schema.fields:
             name = quote_name(field.name)
+            if field.name in precise and field.type.unit != "ns":
+                remedy = "name a type with microseconds, or text, in the sink's `types`, and load the table again"
+                await require_nanosecond_range(self.db, source, field.name, remedy)
             may_round = field.name in floats and field.type.kind in ("int64", "uint64")
             if field.name not in source.computed:
                 values[name] = f"accurateCast({name}, 'Nullable(Float64)')" if may_round else name

@@ -2,14 +2,13 @@
 
 import contextlib
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
     Checkpoint,
-    InvalidOption,
     Permanent,
     PluginContext,
     Position,
@@ -17,15 +16,13 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     SinkHistory,
-    about,
-    parse_type,
-    types,
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import OptionProblem, PluginUsage, report_ignored
+from collect_node.plugin.options import OptionProblem, PluginUsage
 from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
+from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -36,41 +33,16 @@ T = TypeVar("T")
 
 
 class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
-    table: Annotated[
-        str,
-        about(
-            "The table. It is created if it is missing. `{stream}` stands for the name of the stream.",
-            "orders",
-            "shop_{stream}",
-            min_length=1,
-        ),
-    ]
-    types: Annotated[
-        dict[str, str],
-        about("The [types](../types.md) of new columns. By default they follow the source.", {"name": "text(80)"}),
-    ] = {}
-    on_delete: Annotated[
-        Literal["delete"] | None,
-        about(
-            "With `upsert`: `delete` lets a full run remove the rows that the source no longer has. A mirror always "
-            "removes deleted rows.",
-            "delete",
-        ),
-    ] = None
+    table: TableName
+    types: ColumnTypes = {}
+    on_delete: OnDelete = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.table.startswith(INTERNAL_PREFIX) or not self.table.isprintable():
-            raise InvalidOption("table", "is not a valid name", allowed=f"a name without the prefix {INTERNAL_PREFIX}")
-        for word in self.types.values():
-            try:
-                parse_type(word)
-            except ValueError:
-                raise InvalidOption("types", f"has no type {word!r}", allowed=types.TYPE_WORDS) from None
+        check_table_options(self.table, self.types, INTERNAL_PREFIX)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        if self.on_delete and usage.mode != "upsert":
-            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        return find_ignored_deletes(self.on_delete, usage)
 
 
 class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):

@@ -18,6 +18,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from urllib3.connection import HTTPConnection
 
 from collect_node.plugin import (
     Batch,
@@ -138,12 +139,27 @@ CHANGES = [
     make_change("begin", "x"), make_change("", "x", k1="a", k2="b"), make_change("swap", "x"),
     make_change(k1=None, k3="c"), make_change("truncate"), make_change(k2="d", k4="e"), make_change(k2=None),
 ]  # fmt: skip
+LATER_CHANGES = [make_change("begin", "y"), make_change("", "y", k3="b"), make_change("swap", "y"), make_change(k4="c")]
 FIRST = [make_batch({"id": 1}, {"id": 2}, id="int32"), make_batch({"id": 3, "v": "a"}, id="int64", v="text")]
 SECOND = make_batch({"id": 3, "v": "b"}, {"id": 4, "v": "c"}, id="int64", v="text")
 
 
+def make_keyless(*changes: tuple[int, str, str]) -> Batch:
+    records = [{"id": number, "v": v, "_change": change} for number, v, change in changes]
+    return Batch("t", records, None, None, schema=build_schema(id="int64", v="text"), change=ChangeStep())
+
+
+KEYLESS = [make_keyless((1, "a", "insert"), (1, "a", "insert")), make_keyless((1, "a", "delete"), (2, "b", "insert"))]
+STREAMS = {
+    "mirror": ("upsert", CHANGES, LATER_CHANGES),
+    "keyless": ("upsert", KEYLESS, [make_keyless((2, "b", "delete"))]),
+    "history": ("append", KEYLESS, [make_keyless((2, "b", "delete"))]),
+}
+"""The mode of the sink, the changes of the writer that stops, and those that follow."""
+
+
 @pytest.mark.usefixtures("hooked")
-@pytest.mark.parametrize("mode", [*MODES, "mirror"])
+@pytest.mark.parametrize("mode", [*MODES, *STREAMS])
 async def test_a_writer_that_stops_at_any_step_changes_nothing(port: int, mode: str) -> None:
     """To its successor, a frozen writer is a dead one. The result is checked before and after it wakes up."""
     old, new = [(0, "z"), (1, None), (2, None), (3, "a")], [(3, "b"), (4, "c")]
@@ -151,18 +167,23 @@ async def test_a_writer_that_stops_at_any_step_changes_nothing(port: int, mode: 
         "append": (old, old + new),
         "replace": (old[1:], new),
         "upsert": (old, old[:3] + new),
+        "mirror": ([(4, "e")], new),
+        "keyless": ([(1, "a"), (2, "b")], [(1, "a")]),
+        "history": ([(1, "a")] * 3 + [(2, "b")], [(1, "a")] * 3 + [(2, "b")] * 2),
     }
 
-    async def write_first(db: Database) -> None:
-        if mode == "mirror":
-            await run_shard(db, SinkContext(task="a", run="1", shard="0", mode="upsert", changes=True), CHANGES)
+    async def write_rows(db: Database, *, is_later: bool = False) -> None:
+        if mode in STREAMS:
+            own, first, later = STREAMS[mode]
+            context = SinkContext(task="a", run="1", shard="0", mode=own, changes=True)
+            await run_shard(db, context, first + later * is_later)
         else:
-            await run_task(db, mode, *FIRST)
+            await (run_task(db, mode, SECOND, run="2") if is_later else run_task(db, mode, *FIRST))
 
     def read_rows(db: Database) -> Counter[Any]:
         return Counter((row["id"], row["v"]) for row in db.read_table())
 
-    first, second = (Counter(rows) for rows in results.get(mode, ([(4, "e")], [(4, "e")])))
+    first, second = map(Counter, results[mode])
     for step in itertools.count(0, 2):  # stopping after a statement equals stopping before the next one
         db, steps, frozen, woken = Database(port), itertools.count(), asyncio.Event(), asyncio.Event()
 
@@ -171,10 +192,10 @@ async def test_a_writer_that_stops_at_any_step_changes_nothing(port: int, mode: 
                 frozen.set()  # noqa: B023
                 await woken.wait()  # noqa: B023
 
-        if mode != "mirror":
+        if mode in MODES:
             await run_task(db, mode, make_batch({"id": 0, "v": "z"}, id="int32", v="text"), run="0")
         (context := contextvars.copy_context()).run(HOOK.set, freeze)
-        writer = asyncio.create_task(write_first(db), context=context)
+        writer = asyncio.create_task(write_rows(db), context=context)
         writer.add_done_callback(lambda _, event=frozen: event.set())  # type: ignore[misc]
         await frozen.wait()
         if writer.done():
@@ -182,10 +203,9 @@ async def test_a_writer_that_stops_at_any_step_changes_nothing(port: int, mode: 
             assert step > 20
             print(f"\n{mode}: stopped at each of {step // 2} statements")
             return
-        await write_first(db)
+        await write_rows(db)
         assert read_rows(db) == first, step
-        if mode != "mirror":
-            await run_task(db, mode, SECOND, run="2")
+        await write_rows(db, is_later=True)
         woken.set()
         with contextlib.suppress(CollectError):
             await writer
@@ -227,6 +247,38 @@ async def test_simultaneous_writers_store_each_row_once(db: Database, mode: str)
     assert [row["id"] for row in db.read_table()] == [*range(100)]
     await publish()
     assert {*db.list_tables()} <= {"t", "_collect_state", "_collect_versions_t"}
+
+
+async def test_an_insert_whose_answer_is_lost_is_stored_once(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the driver repeated the request, the staging table would have the rows twice."""
+    receive, lost = HTTPConnection.getresponse, list[str]()
+
+    def lose_answer(self: HTTPConnection) -> Any:
+        url, answer = str(self._response_options and self._response_options.request_url), receive(self)
+        if "ArrowStream" in url and not lost:
+            lost.append(url)
+            raise ConnectionResetError
+        return answer
+
+    monkeypatch.setattr(HTTPConnection, "getresponse", lose_answer)
+    with pytest.raises(CollectError, match="no answer"):
+        await run_task(db, "append", make_batch({"id": 1}, {"id": 2}))
+    await run_task(db, "append", make_batch({"id": 1}, {"id": 2}))
+    assert (len(lost), db.read_table()) == (1, [{"id": 1}, {"id": 2}])
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_the_batches_of_one_commit_may_differ(db: Database, mode: str) -> None:
+    records: list[Record] = [{"id": 1, "a": 1}, {"id": 2}, {"a": 3, "id": 3}, {"id": 4, "a": 0.5}, {"id": 5}]
+    sink, key = await create_sink(db), ("id",) * (mode == "upsert")
+    await sink.open(SinkContext(task="a", run="1", shard="0", mode=mode, key=key))
+    for record in records:
+        await sink.write(make_batch(record))
+    await sink.commit(None, Checkpoint(1))
+    await sink.write(make_batch({"id": 6}))
+    await sink.publish(RunSummary(task="a", run="1", shards=["0"], replaces=mode == "replace", key=key))
+    await sink.shutdown()
+    assert db.fetch_rows("SELECT id, a FROM t ORDER BY id") == [{"a": None, **record} for record in records]
 
 
 # ---- types and tables
@@ -280,6 +332,33 @@ async def test_a_large_integer_is_not_rounded(db: Database) -> None:
     with contextlib.suppress(Permanent):
         await run_task(db, "append", make_batch({"n": 0.5}), run="2")
     assert str(2**53 + 1) in str(db.read_table())
+
+
+@pytest.mark.parametrize(("kind", "value"), [("datetime", "9999-12-31T00:00:00"), ("date", "1600-01-01")])
+async def test_a_distant_time_is_not_clipped_to_nanoseconds(db: Database, kind: str, value: str) -> None:
+    precise = make_batch({"at": "2024-01-01T00:00:00.5"}, at="datetime(ns)")
+    await run_task(db, "append", make_batch({"at": value}, {"at": None}, at=kind))
+    with pytest.raises(Permanent, match="column 'at' needs nanoseconds"):
+        await run_task(db, "append", precise, run="2")
+    assert value[:10] in str(db.read_table())
+    await run_task(db, "append", make_batch({"at": "2024" + value[4:]}, at=kind), run="3", generation=1)
+    await run_task(db, "append", precise, run="4", generation=1)
+    assert len(db.read_table()) == 2
+
+
+async def test_added_rows_and_materialized_views_are_reported(db: Database) -> None:
+    await run_task(db, "replace", make_batch({"id": 1}))
+    warnings, sink = list[str](), ClickHouseSink()
+    context = make_context(sink.Options(url=db.url, table="t"))
+    await sink.initialize(msgspec.structs.replace(context, warn=warnings.append))
+    assert not (await sink.read_content("a")).is_foreign
+    db.execute("INSERT INTO t SELECT 2")
+    assert (await sink.read_content("a")).is_foreign
+    db.execute("CREATE MATERIALIZED VIEW fed ENGINE = MergeTree ORDER BY () AS SELECT * FROM t")
+    await sink.open(SinkContext(task="a", run="2", shard="0"))
+    await sink.write(make_batch({"id": 3}))
+    await sink.shutdown()
+    assert "do not reach the materialized view 'fed'" in warnings[0]
 
 
 async def test_a_full_upsert_can_delete_missing_rows(db: Database) -> None:
@@ -378,3 +457,6 @@ async def test_the_source_reads_the_types_of_clickhouse(db: Database) -> None:
     db.execute("CREATE VIEW v AS SELECT unhex('ff') AS raw")
     with pytest.raises(Permanent, match="not valid text"):
         await read_with_source(db, "v")
+    db.execute("CREATE VIEW late AS SELECT toDateTime64('2299-01-01 00:00:00', 7) AS at")
+    with pytest.raises(Permanent, match="column 'at' needs nanoseconds"):
+        await read_with_source(db, "late")

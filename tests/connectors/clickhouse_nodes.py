@@ -64,20 +64,39 @@ async def test_a_mirror_equals_postgresql(task: Replication, db: Database) -> No
     assert len(db.list_tables()) == 9, db.list_tables()
 
 
+async def test_a_history_has_every_change_once(task: Replication, db: Database) -> None:
+    sink = {"plugin": "clickhouse", "url": db.url, "table": "{stream}", "mode": "append"}
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL); INSERT INTO t VALUES (1, 1)", sink=sink)
+    await task.run_task("UPDATE t SET v = 2; UPDATE t SET id = 3; TRUNCATE t")
+    await task.run_task("ALTER TABLE t ADD w text; INSERT INTO t VALUES (4, 4, 'x')")
+    assert [(*row.values(),) for row in db.fetch_rows("SELECT _change, id, v, w FROM t ORDER BY _sequence")] == [
+        ("read", 1, 1, None), ("update", 1, 2, None), ("delete", 1, None, None), ("insert", 3, 2, None),
+        ("truncate", None, None, None), ("insert", 4, 4, "x"),
+    ]  # fmt: skip
+
+
 def test_collect_copy_writes_and_reads(db: Database, tmp_path: Path) -> None:
-    def run_copy(*words: str) -> "subprocess.CompletedProcess[str]":
+    def collect(*words: str) -> "subprocess.CompletedProcess[str]":
         environ = {"HOME": str(tmp_path), "CLICKHOUSE_PASSWORD": "guest"}
-        command = [str(COMMAND.with_name("collect")), "copy", *words]
-        return subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+        command = [str(COMMAND.with_name("collect")), *words]
+        return subprocess.run(
+            command, input="guest", cwd=tmp_path, env=environ, capture_output=True, text=True, check=False
+        )
 
     with closing(sqlite3.connect(tmp_path / "shop.db")) as shop:
         shop.executescript("CREATE TABLE a (id INTEGER PRIMARY KEY); INSERT INTO a VALUES (1); CREATE TABLE b (x TEXT)")
     url = db.url.replace("//", "//collect@")
     db.execute("CREATE TABLE a ENGINE = MergeTree ORDER BY () AS SELECT 7 AS other")
-    assert (refused := run_copy("shop.db", url)).returncode, refused.stderr
+    assert (refused := collect("copy", "shop.db", url)).returncode, refused.stderr
     assert db.read_table("a") == [{"other": 7}]
-    for words in (("shop.db", url, "--yes", "--full-refresh"), ("shop.db", url), (url, "back.db")):
-        assert not (done := run_copy(*words)).returncode, (done.stderr, refused.stderr)
+    for words in (
+        ("copy", "shop.db", url, "--yes", "--full-refresh"),
+        ("connections", "add", "olap", url, "--local", "--password-stdin"),
+        ("copy", "shop.db", "olap"),
+        ("diff", "shop.db", "olap"),
+        ("copy", "olap", "back.db"),
+    ):
+        assert not (done := collect(*words)).returncode, (done.stderr, refused.stderr)
     with closing(sqlite3.connect(tmp_path / "back.db")) as back:
         assert [back.execute(f"SELECT {at}").fetchall() for at in ("id FROM a", "x FROM b")] == [[(1,)], []]
 
