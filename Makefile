@@ -144,7 +144,7 @@ dist: $(VENV)/ready
 
 connectors: $(VENV)/ready .venv-clickhouse/ready
 	$(BIN)/python -m pytest -q -s tests/connectors/proofs.py tests/connectors/warehouses.py \
-		tests/connectors/clickhouse.py tests/connectors/clickhouse_nodes.py $(PYTEST_ARGS)
+		tests/connectors/clickhouse.py tests/connectors/clickhouse_nodes.py tests/connectors/firebird.py $(PYTEST_ARGS)
 
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster

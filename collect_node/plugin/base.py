@@ -129,6 +129,7 @@ class Source(Plugin[OptionsT]):
         captures_changes: It follows the log of a database, and its batches are those of the module `changes`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
         deduplicates_overlap: The source honours `Since.lag`, so a task may set `lag` although a sink has no key.
+        misses_late_commits: The cursor may pass rows of open transactions, so a task without `lag` gets a warning.
         limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
             task's rate limit, to records.
         counted_positions: The numbers in positions count bytes, records or pages, so `collect task erase` does not
@@ -154,6 +155,7 @@ class Source(Plugin[OptionsT]):
     captures_changes: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
     deduplicates_overlap: ClassVar[bool] = False
+    misses_late_commits: ClassVar[bool] = False
     limits_own_rate: ClassVar[bool] = False
     counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000

@@ -62,6 +62,10 @@ _STEPS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if f
 _ENCODER = msgspec.json.Encoder(order="deterministic")
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
+_LATE_COMMITS = (
+    "incremental.lag: the source cannot see open transactions, so a row that is committed after one with a higher "
+    'cursor value may never be collected; set lag to the duration of your longest transaction, such as "5m"'
+)
 
 
 class CheckedSpec(msgspec.Struct, frozen=True):
@@ -294,6 +298,8 @@ class SpecChecker:
                 )
         if source is None or not source.deduplicates_overlap:
             _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
+        elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
+            problems.hints.append(_LATE_COMMITS)
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, plugins, problems, placed=placed, single=single)
 

@@ -15,6 +15,7 @@ import tempfile
 import threading
 import time
 import weakref
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -97,6 +98,7 @@ class SharedFile:
 
         db = duckdb.connect(config={**_CONFIG, "temp_directory": self._temporary})
         allowed = ", ".join(quote_text(f"{self.path}{suffix}") for suffix in ("", *_LOG_SUFFIXES))
+        db.execute("SET GLOBAL http_proxy = ''")  # SQL can read it, and the default is HTTP_PROXY with its password
         db.execute(
             f"SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian'; SET enable_progress_bar = false; "
             f"SET allowed_paths = [{allowed}]; SET enable_external_access = false; SET lock_configuration = true"
@@ -168,6 +170,18 @@ def open_shared_file(path: Path) -> SharedFile:
         file = _files.setdefault(path, SharedFile(path))
         file.users += 1
         return file
+
+
+@contextlib.contextmanager
+def lock_file(path: Path) -> Iterator["DuckDBPyConnection"]:
+    """Open a file, and exclude all other processes meanwhile. Raises OSError, for example if one of them has it."""
+    import duckdb
+
+    try:
+        with duckdb.connect(path, config=_CONFIG) as db:
+            yield db
+    except duckdb.Error as error:
+        raise OSError(str(error)) from None
 
 
 def quote_text(text: str) -> str:

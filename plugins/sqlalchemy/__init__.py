@@ -4,11 +4,12 @@
     source      the source
     sink        the sink
     columns     maps types and values to columns and back
+    cursors     chooses the rows of an incremental run
     reading     describes and reads tables
     state       stores positions and staged rows, and lets one writer work at a time
     tables      creates and changes destination tables, and writes their rows
     writing     converts batches, commits them, and publishes runs
 
-May import the modules directly below `plugins`. The last five modules import SQLAlchemy, so the first three import them
+May import the modules directly below `plugins`. The last six modules import SQLAlchemy, so the first three import them
 only when a plugin connects.
 """

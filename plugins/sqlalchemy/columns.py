@@ -1,14 +1,14 @@
 """Maps types and values to columns and back. A type that a database cannot hold exactly is stored as text."""
 
 import datetime as dt
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from decimal import Decimal
 from typing import Any
 
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, JsonText, Type, types
+from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type, types
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.values import build_converter, to_json_value
 
@@ -37,15 +37,6 @@ _DECLARATIONS = {
 }
 """Where SQLAlchemy's own choice would lose characters or digits. Other databases store times as text."""
 _MAX_DIGITS = {"firebird": 18, "sqlite": 0}
-_PORTABLE_TYPES: dict[str, Any] = {
-    "boolean": sa.Boolean(), "int64": sa.BigInteger(), "float64": sa.Double(), "date": sa.Date(),
-    "binary": sa.LargeBinary(), "text": sa.UnicodeText(),
-}  # fmt: skip
-_KINDS: Sequence[tuple[Any, str]] = (
-    (sa.Boolean, "boolean"), (sa.Integer, "int64"), (sa.Float, "float64"), (sa.Date, "date"), (sa.Time, "time"),
-    (sa.Uuid, "uuid"), (sa.JSON, "json"), ((sa.LargeBinary, sa.BINARY, sa.VARBINARY), "binary"),
-)  # fmt: skip
-_JSON_KINDS = ("json", *types.NESTED_KINDS)
 
 
 class _PlainBinary(sa.types.UserDefinedType[bytes]):
@@ -54,12 +45,35 @@ class _PlainBinary(sa.types.UserDefinedType[bytes]):
     cache_ok = True
 
 
-def adjust_column(column: sa.Column[Any]) -> None:
+class _JsonAsText(sa.types.UserDefinedType[str]):
+    """Passes JSON as text. Once it is decoded, long numbers are rounded, and the string "1" looks like a document."""
+
+    cache_ok = True
+
+    def column_expression(self, colexpr: sa.ColumnElement[str]) -> sa.ColumnElement[str]:
+        return sa.cast(colexpr, sa.UnicodeText())
+
+
+_PORTABLE_TYPES: dict[str, Any] = {
+    "boolean": sa.Boolean(), "int64": sa.BigInteger(), "float64": sa.Double(), "date": sa.Date(),
+    "binary": sa.LargeBinary(), "text": sa.UnicodeText(),
+}  # fmt: skip
+_KINDS: Sequence[tuple[Any, str]] = (
+    (sa.Boolean, "boolean"), (sa.Integer, "int64"), (sa.Float, "float64"), (sa.Date, "date"), (sa.Time, "time"),
+    (sa.Uuid, "uuid"), (_JsonAsText, "json"), ((sa.LargeBinary, sa.BINARY, sa.VARBINARY), "binary"),
+)  # fmt: skip
+_COARSE_TIMES = {("mssql", "DATETIME"): 10_000, ("mssql", "SMALLDATETIME"): 60 * 10**6, ("oracle", "DATE"): 10**6}
+_JSON_KINDS = ("json", *types.NESTED_KINDS)
+
+
+def adjust_column(column: sa.Column[Any], dialect: sa.Dialect) -> None:
     """Change how SQLAlchemy passes the values of a reflected column."""
     if isinstance(column.type, sa.Numeric | sa.Float):  # otherwise it rounds some values
-        column.type.asdecimal = not isinstance(column.type, sa.Float)
+        column.type.asdecimal = not isinstance(column.type, sa.Float) and dialect.name != "sqlite"
     elif isinstance(column.type, sa.String):  # otherwise it names the collation in a CAST, which Firebird refuses
         column.type.collation = None
+    elif isinstance(column.type, sa.JSON):
+        column.type = _JsonAsText()
     elif type(column.type).__name__ == "FBBIGINT":  # otherwise it casts parameters to 32 bits
         column.type = sa.BigInteger()
     elif type(column.type).__name__ == "FBBLOB":
@@ -76,6 +90,8 @@ def describe_column(column: sa.Column[Any], system: str) -> Field:
     own = Type(next((kind for classes, kind in _KINDS if isinstance(native, classes)), "text"))
     if name.endswith("INT128") or (system == "oracle" and own == types.INT64):
         own = types.DECIMAL
+    elif isinstance(native, sa.Numeric) and system == "sqlite":  # it does not enforce the declared digits
+        own = own if own == types.FLOAT64 else types.DECIMAL
     elif isinstance(native, sa.Numeric) and own != types.FLOAT64:
         precision, scale = native.precision, native.scale
         is_bounded = precision and scale is not None and 0 <= scale <= precision
@@ -137,8 +153,15 @@ def limit_text(field: Field, key: Sequence[str]) -> int | None:
 
 def find_resolution(column: Field) -> int:
     """Return the microseconds whose multiples a column of times holds exactly."""
-    coarse = {("mssql", "DATETIME"): 10_000, ("mssql", "SMALLDATETIME"): 60 * 10**6, ("oracle", "DATE"): 10**6}
-    return 100 if column.native and column.native[0] == "firebird" else coarse.get(column.native or ("", ""), 1)
+    return 100 if column.native and column.native[0] == "firebird" else _COARSE_TIMES.get(column.native or ("", ""), 1)
+
+
+def may_lose_digits(column: sa.Column[Any], dialect: sa.Dialect) -> bool:
+    """Check whether a column may hold times that are finer than the microseconds of Python."""
+    system, name = get_system(dialect), type(column.type).__name__
+    is_coarse = system in ("firebird", "mariadb", "mysql", "postgresql") or (system, name) in _COARSE_TIMES
+    digits = getattr(column.type, "precision", None)
+    return isinstance(column.type, sa.DateTime | sa.Time) and not is_coarse and (digits is None or digits > 6)
 
 
 def is_multiple(value: dt.datetime | dt.time, microseconds: int) -> bool:
@@ -168,5 +191,20 @@ def build_loader(own: Type) -> Callable[[Any], Any]:
     return load_value
 
 
+def select_records(db: sa.Connection, query: sa.Select[Any], schema: Schema) -> Generator[Record, None, None]:
+    """Yield the rows of a query that selects the fields of the schema, with their values in Python form."""
+    loaders = [(field, build_loader(field.type)) for field in schema.fields]
+    with db.execute(query, execution_options={"yield_per": 500}) as rows:
+        for row in rows:
+            record = {}
+            for (field, load), value in zip(loaders, row, strict=True):
+                try:
+                    record[field.name] = load(value)
+                except (ValueError, TypeError) as error:
+                    problem = f"column {field.name!r} has a value that is not valid {field.type} ({error})"
+                    raise Permanent(f"{problem}; read a view that converts it", code="value") from None
+            yield record
+
+
 def is_text_column(column: sa.Column[Any]) -> bool:
-    return isinstance(column.type, sa.String) and "BINARY" not in type(column.type).__name__
+    return isinstance(column.type, sa.String | _JsonAsText) and "BINARY" not in type(column.type).__name__

@@ -192,8 +192,7 @@ class DriverConnection:
             raise Retryable(f"{text}; check the URL, and that the database is available", code="unreachable") from None
 
     def _describe_error(self, error: Exception) -> str:
-        text = " ".join(str(getattr(error, "orig", None) or error).split())
-        return (text.replace(self._options.password, "***") if self._options.password else text)[:500]
+        return describe_error(error, self._options.password)
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -207,6 +206,11 @@ class DriverConnection:
             is_temporary = is_lost or (_TEMPORARY.search(text) and not isinstance(error, sa.exc.IntegrityError))
             kind: type[CollectError] = Retryable if is_temporary else Permanent
             raise kind(f"{self._label}: {text}", code="database" if is_temporary else "refused") from None
+
+
+def describe_error(error: Exception, password: str | None = None) -> str:
+    text = " ".join(str(getattr(error, "orig", None) or error).split())
+    return (text.replace(password, "***") if password else text)[:500]
 
 
 def _parse_url(options: SqlAlchemyOptions) -> "sa.URL":

@@ -17,7 +17,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
@@ -50,7 +50,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
 
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = frozenset({"password", "timeout"})
-    typed = stages_runs = mirrors_changes = True
+    typed = refuses_at_commit = stages_runs = mirrors_changes = True
     list_hosts = staticmethod(list_hosts)
     list_paths = staticmethod(list_paths)
 
@@ -123,21 +123,27 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
-        schema = await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)).schema)
+        table = await self._run(lambda writer: writer.open_table(name=writer.name_table(copy.stream)))
+        obstacle = f"table {table.name!r} does not exist; run `{self.context.refresh_command}`"
         return replace(
             stored,
-            schema=schema,
-            has_columns=bool(schema.fields),
+            schema=table.schema,
+            has_columns=bool(table.schema.fields),
+            is_shared=table.table is not None and table.own.owner != copy.task,
+            repair_obstacle=stored.repair_obstacle if table.schema.fields else obstacle,
             ignores_case=True,
             keeps_old_rows=stored.keeps_old_rows and not self.options.on_delete,
             nulled_values=("zero date",),
         )
 
-    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:  # noqa: ARG002
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         writer = await self._run(lambda writer: writer)
-        async with contextlib.aclosing(self._db.iterate(lambda _: writer.read_copy(copy.stream))) as batches:
+        async with contextlib.aclosing(self._db.iterate(lambda _: writer.read_copy(copy, selection))) as batches:
             async for batch in batches:
                 yield batch
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        return await self._run(lambda writer: writer.repair_copy(copy, repair))
 
     async def shutdown(self) -> None:
         self._writer = None

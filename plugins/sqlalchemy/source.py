@@ -2,7 +2,9 @@
 
 import contextlib
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
 
 from collect_node.plugin import (
     Batch,
@@ -15,6 +17,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
+from plugins.boundary import BoundaryState, find_future_limit
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:
@@ -36,12 +39,14 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
     operational_options = frozenset({"password", "timeout"})
     stream_options = ("table",)
     deterministic = False
+    deduplicates_overlap = misses_late_commits = True
     list_hosts = staticmethod(list_hosts)
     list_paths = staticmethod(list_paths)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._db = DriverConnection(context)
+        self.source_state: dict[str, Any] = {}
 
     @staticmethod
     def has_streams(options: SqlAlchemySourceOptions) -> bool:
@@ -66,12 +71,17 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
         return Stream(name=name or self.options.table, schema=schema)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        def plan_table(db: "sa.Connection") -> ShardPlan:
-            table = self._open_table(db, request.stream)
-            end = None if request.since is None else {"cursor": table.find_max_cursor(request.since)}
-            return ShardPlan(key="0", end=end, restarts=True)
-
-        return [await self._db.run(plan_table)]
+        table = await self._db.run(lambda db: self._open_table(db, request.stream))
+        if (since := request.since) is None:
+            return [ShardPlan(key="0", restarts=True)]
+        name, max_time = self.options.table or request.stream, find_future_limit(self.context.clock())
+        last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
+        end, boundary = await self._db.run(lambda _: table.open_cursor(since).plan_window(max_time, last))
+        if boundary.state != last:
+            self.source_state[name] = msgspec.to_builtins(boundary.state)
+        if loss := boundary.describe_loss(name, since.field):
+            await self.context.alert(loss, critical=True)
+        return [ShardPlan(key="0", end=end, restarts=True)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         table = await self._db.run(lambda db: self._open_table(db, context.request.stream))

@@ -1,6 +1,6 @@
 """Stores positions and staged rows in the destination database, and lets one writer of a table work at a time.
 
-`_collect_positions` has one row for each value of the option `table`. Each transaction of the sink first updates this
+`_collect_writers` has one row for each value of the option `table`. Each transaction of the sink first updates this
 row, which locks it, and then reads the state in it. So positions and records are committed together, and a writer
 that wakes up late sees that its position has moved.
 
@@ -114,7 +114,7 @@ class CommitFirst(Exception):
 def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
     metadata = sa.MetaData(schema=schema)
     positions = sa.Table(
-        "_collect_positions",
+        "_collect_writers",
         metadata,
         sa.Column("target", sa.String(32), primary_key=True),
         sa.Column("commits", sa.BigInteger, nullable=False),

@@ -7,6 +7,8 @@ SQL has no portable way to change the type of a column. So the sink saves the ro
 (the step "create"), and puts the rows back (the step "restore"). It does that only to tables that it has made.
 """
 
+import contextlib
+import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -16,9 +18,9 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, Permanent, PluginContext, Record, Retryable, Schema, types
 from collect_node.plugin.copies import BATCH_BYTES
 from collect_node.plugin.values import build_converter
-from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column
-from plugins.sqlalchemy.connection import INTERNAL_PREFIX
-from plugins.sqlalchemy.reading import describe_table, reflect_table, select_records, split_records
+from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
+from plugins.sqlalchemy.connection import INTERNAL_PREFIX, describe_error
+from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
 
 _MAX_PARAMETERS = 200
@@ -84,6 +86,14 @@ class DestinationTable:
     def is_foreign(self, task: str) -> bool:
         return self.own.owner != task and self.count_rows(1) > 0
 
+    @property
+    def has_foreign_rules(self) -> bool:
+        """Whether it has columns, indexes or constraints that the sink has not made."""
+        if (table := self.table) is None:
+            return False
+        has_index = any(not at.unique or [*at.columns] != [*table.primary_key] for at in table.indexes)
+        return bool(self.foreign or has_index or len(table.constraints) > 1 or not self.own.is_made)
+
     # ---- the definition
 
     def prepare_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool = False) -> None:
@@ -128,14 +138,13 @@ class DestinationTable:
         preparer = self._db.dialect.identifier_preparer
         for field in missing:
             column = f"{preparer.quote(field.name)} {declare_column(field, (), self._db.dialect)}"
-            with self._db.engine.begin() as other:
+            with self._begin_ddl() as other:
                 other.exec_driver_sql(f"ALTER TABLE {preparer.format_table(self._require_table())} ADD {column}")
         return bool(missing)
 
     def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
         table, own = self._require_table(), self.own
-        has_more = self.foreign or len(table.constraints) > 1 or any(not at.unique for at in table.indexes)
-        if not starts_over and (has_more or not own.is_made):
+        if not starts_over and self.has_foreign_rules:
             changed = ", ".join(f"{at.name} to {at.type}" for at in wanted.columns if at not in own.columns)
             raise Permanent(
                 f"table {self.name!r} must be created again to change {changed}, but it has columns, indexes or "
@@ -164,10 +173,13 @@ class DestinationTable:
 
     def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
         table = define_table(self._db.dialect, self._store.schema, name, own)
-        with self._db.engine.connect() as other:
-            for step in (table.drop, table.create, *[table.drop] * is_trial):
+        for step in (table.drop, table.create, *[table.drop] * is_trial):
+            with self._begin_ddl() as other:
                 step(other, checkfirst=True)
-                other.commit()
+
+    def _begin_ddl(self) -> contextlib.AbstractContextManager[sa.Connection]:
+        """In SQLite, the lock of the state would block a second connection."""
+        return contextlib.nullcontext(self._db) if self._db.dialect.name == "sqlite" else self._db.engine.begin()
 
     def _require_table(self) -> sa.Table:
         assert self.table is not None
@@ -186,10 +198,7 @@ class DestinationTable:
             columns = self._load_columns(chunk, self.schema.fields)
             if key:  # an upsert replaces the whole row
                 columns = {at.name.lower(): [None] * len(chunk.rows) for at in self.own.columns} | columns
-            types_by_name = {field.name.lower(): field.type for field in self.schema.fields}
-            for name, values in columns.items():
-                if is_text_column(self._columns[name]) and types_by_name[name].kind != "text":
-                    columns[name] = [dump_value(value, types_by_name[name]) for value in values]
+            columns = {name: self._encode_values(name, values) for name, values in columns.items()}
             names = [self._columns[name].key for name in columns]
             rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
             if key:
@@ -199,6 +208,47 @@ class DestinationTable:
                 self._db.execute(self._require_table().insert().inline(), rows)
             grown += len(rows)
         return grown
+
+    def _encode_values(self, name: str, values: list[Any]) -> list[Any]:
+        own = next(field.type for field in self.schema.fields if field.name.lower() == name)
+        is_spelled = is_text_column(self._columns[name]) and own.kind != "text"
+        return [dump_value(value, own) for value in values] if is_spelled else values
+
+    def find_refusals(self, chunk: Chunk, key: Sequence[str], first: int = 0) -> dict[int, str]:
+        """Write the rows that the database accepts. Returns why it refuses the others, by their index plus `first`."""
+        kept = [field.name.lower() in self._columns for field in chunk.fields]
+        rows = [tuple(itertools.compress(row, kept)) for row in chunk.rows]
+        trial_key = key if all(name.lower() in self._columns for name in key) else ()
+        try:
+            with self._db.begin_nested():
+                self.write_chunks([Chunk([*itertools.compress(chunk.fields, kept)], rows, chunk.deleted)], trial_key)
+        except Permanent:  # staged values need a wider column, which the table gets when they are published
+            return {}
+        except sa.exc.DBAPIError as error:
+            if not is_refusal(error):
+                raise
+            if len(rows) == 1:
+                return {first: describe_error(error)}
+            half = len(rows) // 2
+            front = Chunk(chunk.fields, chunk.rows[:half], [at for at in chunk.deleted if at < half])
+            back = Chunk(chunk.fields, chunk.rows[half:], [at - half for at in chunk.deleted if at >= half])
+            return self.find_refusals(front, key, first) | self.find_refusals(back, key, first + half)
+        return {}
+
+    def select_keys(self, key: Sequence[str], keys: Sequence[Sequence[Any]]) -> list[sa.ColumnElement[bool]]:
+        """Return a condition for each statement that looks up these keys, which are in their JSON form."""
+        fields, rows = {field.name.lower(): field for field in self.schema.fields}, list[list[Any]]()
+        names, step = [name.lower() for name in key], _MAX_PARAMETERS // len(key)
+        for values in {repr(values): values for values in keys}.values():
+            with contextlib.suppress(KeyError, ValueError):  # no row can have such a key
+                loaded = [build_loader(fields[name].type)(value) for name, value in zip(names, values, strict=True)]
+                rows.append([self._encode_values(name, [at])[0] for name, at in zip(names, loaded, strict=True)])
+        columns = [self._columns[name] for name in names if rows]
+        return [match_keys(columns, rows[start : start + step]) for start in range(0, len(rows), step)]
+
+    def delete_keys(self, key: Sequence[str], keys: Sequence[Sequence[Any]]) -> int:
+        deletions = (self._require_table().delete().where(where) for where in self.select_keys(key, keys))
+        return sum(self._db.execute(deletion).rowcount for deletion in deletions)
 
     def _load_columns(self, chunk: Chunk, columns: Sequence[Field]) -> dict[str, list[Any]]:
         """Return the values of a chunk in the Python form of the columns, by their names in lower case."""
@@ -240,7 +290,13 @@ class DestinationTable:
         return [row for at, row in last.items() if row is not None and at not in stored], len(gone)
 
 
+def is_refusal(error: sa.exc.DBAPIError) -> bool:
+    """Check whether the values of a row have caused the error. Firebird's driver tells it only by the SQLSTATE."""
+    state = str(getattr(error.orig, "sqlstate", ""))
+    return isinstance(error, sa.exc.IntegrityError | sa.exc.DataError) or state.startswith(("22", "23"))
+
+
 def match_keys(key: Sequence[sa.Column[Any]], keys: Sequence[Sequence[Any]]) -> sa.ColumnElement[bool]:
-    if len(key) == 1:
+    if len(key) == 1 and all(values[0] is not None for values in keys):
         return key[0].in_([values[0] for values in keys])
     return sa.or_(*(sa.and_(*(at == value for at, value in zip(key, values, strict=True))) for values in keys))

@@ -6,7 +6,7 @@ become visible with each commit. An upsert that must replace the stored rows wai
 
 import contextlib
 import functools
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Container, Generator, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -20,6 +20,7 @@ from collect_node.plugin import (
     PluginContext,
     Position,
     PositionMoved,
+    Record,
     RecordError,
     RecordsRefused,
     Retryable,
@@ -32,15 +33,15 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
-from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
+from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication, rank_run
 from plugins.sqlalchemy import columns
-from plugins.sqlalchemy.reading import select_records, split_records
+from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, Staged, StoredRun, StoredShard, TargetState, TargetStore, Task
-from plugins.sqlalchemy.tables import DestinationTable, build_chunk, merge_fields
+from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_fields
 
 
 class _Write(NamedTuple):
@@ -51,6 +52,13 @@ class _Write(NamedTuple):
     fields: Sequence[Field] = ()
     key: Sequence[str] = ()
     chunk: Chunk = Chunk([], [])
+    records: Sequence[Record] = ()
+
+    def drop_rows(self, dropped: Container[int]) -> "_Write":
+        kept, deleted = [at for at in range(len(self.records)) if at not in dropped], {*self.chunk.deleted}
+        rows, records = [self.chunk.rows[at] for at in kept], [self.records[at] for at in kept]
+        chunk = Chunk(self.chunk.fields, rows, [new for new, old in enumerate(kept) if old in deleted])
+        return self._replace(chunk=chunk, records=records)
 
 
 class Writer:
@@ -125,7 +133,7 @@ class Writer:
         chunk = build_chunk([*typed.values()], [values[name] for name in typed])
         chunk.deleted = [n for n, row in enumerate(batch.records) if self._is_mirror and row.get(CHANGE) == "delete"]
         has_key = {at.lower() for at in key} <= {at.name.lower() for at in merge_fields((), evolution.schema.fields)}
-        return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk)
+        return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
 
     def _get_evolution(self, name: str, load: str) -> tuple[SchemaEvolution, set[str]]:
         if (name, load) not in self._evolutions:
@@ -205,15 +213,52 @@ class Writer:
 
     def commit_shard(self, expected: Position, to: Checkpoint) -> None:
         writes, self._writes = self._writes, []
-        self._store.change_state(functools.partial(self._commit_writes, writes, expected, to))
+        commit = functools.partial(self._commit_writes, writes, expected, to)
+        try:
+            self._store.change_state(commit)
+        except sa.exc.DBAPIError as error:
+            if not is_refusal(error):
+                raise
+            self._store.change_state(functools.partial(commit, searches=True))
 
-    def _commit_writes(self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState) -> None:
+    def _refuse_records(self, state: TargetState, writes: list[_Write], run: StoredRun) -> None:
+        """Write the rows on trial. If the database refuses some, keep the others and raise RecordsRefused.
+
+        Staged rows are tried too, because it would be too late for dead letters when they are published.
+        """
+        tables = {name: self.open_table(state, name) for name in {write.table for write in writes}}
+        hidden = {write.table for write in writes if run.is_staged or write.step.load}
+        unchecked = {name for name in hidden if not tables[name].has_foreign_rules or tables[name].own.step}
+        unchecked |= {name for name in hidden if self._starts_over and tables[name].own.is_made}
+        if unchecked == tables.keys():
+            return
+        kept, errors, trial = list[_Write](), list[RecordError](), self._store.db.begin_nested()
+        replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete)
+        for name in hidden - unchecked if replaces or self._is_mirror else ():
+            tables[name].delete_all()
+        for write in writes:
+            table, is_checked = tables[write.table], write.table not in unchecked
+            if is_checked and write.step.action == "truncate":
+                table.delete_all()
+            reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
+            errors += [RecordError(write.records[at], reason, code="refused") for at, reason in reasons.items()]
+            kept.append(write.drop_rows(reasons) if reasons else write)
+        trial.rollback()
+        if errors:
+            self._writes = kept
+            raise RecordsRefused(errors)
+
+    def _commit_writes(
+        self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState, *, searches: bool = False
+    ) -> None:
         task = state.get_task(self._shard.task)
         run = self._get_run(task)
         shard = run.shards.setdefault(self._shard.shard, StoredShard())
         if not is_same_position(shard.position, expected):
             raise PositionMoved(shard.position)
         tables = {} if run.is_staged else self._prepare_tables(state, writes)
+        if searches or run.is_staged or any(write.step.load for write in writes):
+            self._refuse_records(state, writes, run)
         for write in writes:
             if write.step.action == "begin":
                 task.loads[write.table] = write.step.load, Staged()
@@ -384,12 +429,41 @@ class Writer:
 
         return self._store.change_state(list_positions)
 
-    def read_copy(self, stream: str) -> Generator[Batch, None, None]:
-        table = self.open_table(name=self.name_table(stream))
-        if table.table is not None and not table.own.step:
-            with contextlib.closing(select_records(self._store.db, sa.select(table.table), table.schema)) as records:
+    def read_copy(self, copy: CopyContext, selection: RowSelection) -> Generator[Batch, None, None]:
+        table = self.open_table(name=self.name_table(copy.stream))
+        if table.table is None or table.own.step:
+            return
+        for where in [sa.true()] if selection.keys is None else table.select_keys(copy.key, selection.keys):
+            query = sa.select(table.table).where(where)
+            with contextlib.closing(columns.select_records(self._store.db, query, table.schema)) as records:
                 for rows, size in split_records(records, BATCH_RECORDS, BATCH_BYTES):
-                    yield Batch(stream, rows, None, None, size, schema=table.schema)
+                    yield Batch(copy.stream, rows, None, None, size, schema=table.schema)
+
+    def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        """Without a primary key of the same fields, rows are deleted and inserted again."""
+        name = self.name_table(copy.stream)
+        last = self.read_history(copy.task)
+        shard = SinkContext(task=copy.task, run=last.run, shard="", generation=last.generation, key=copy.key)
+        self.open_shard(replace(shard, mode="upsert"))
+        rows = replace(_strip_change_fields(repair.rows) if copy.changes else repair.rows, stream=copy.stream)
+        try:
+            write = self.convert_batch(rows) if rows.records else _Write(name, ChangeStep())
+        except RecordsRefused as refused:
+            raise Permanent(f"table {name!r} refuses a row of the repair: {refused}", code="not-repairable") from None
+
+        def repair_rows(state: TargetState) -> bool:
+            table, task = self.open_table(state, name), state.get_task(copy.task)
+            table.prepare_columns(write.fields, copy.key)
+            if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
+                return False
+            is_unique = {*map(str.lower, table.stored.key)} == {*map(str.lower, copy.key)}
+            written = [] if is_unique else [[row[field] for field in copy.key] for row in rows.records]
+            deleted = table.delete_keys(copy.key, [*repair.deleted, *written])
+            table.write_chunks([write.chunk], copy.key if is_unique else ())
+            task.min_rows[name] = max(0, task.min_rows.get(name, 0) - deleted)
+            return True
+
+        return self._store.change_state(repair_rows)
 
 
 def _strip_change_fields(batch: Batch) -> Batch:

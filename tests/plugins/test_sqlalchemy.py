@@ -1,15 +1,19 @@
 """The SQLAlchemy plugins on an embedded Firebird. Its own driver, without SQLAlchemy, is the judge."""
 # ruff: noqa: DTZ001 -- Firebird 3 has no time zones
 
+import contextlib
 import datetime as dt
+import itertools
 import random
+import sqlite3
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import firebird.driver as firebird  # type: ignore[import-untyped]  # it has no marker
+import msgspec
 import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
@@ -17,6 +21,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    CollectContext,
     CollectRequest,
     JsonText,
     Permanent,
@@ -24,19 +29,24 @@ from collect_node.plugin import (
     RecordsRefused,
     RunSummary,
     Schema,
+    ShardPlan,
     Since,
     SinkContext,
     build_schema,
 )
 from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.copies import ALL_ROWS, CopyContext
+from collect_node.plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
+from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
+from plugins.diff.repair import repair_rows
 from plugins.net import NetworkRules
 from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.sqlalchemy.state import TableState, define_tables
+from tests.node.spec.test_ignored_options import make_checker
+from tests.node.spec.test_renamed_options import build_task
 
 pytestmark = [
     pytest.mark.slow,
@@ -68,20 +78,25 @@ class Database:
         await (sink := SqlAlchemySink()).initialize(make_context(given, roots=self.roots))
         return sink
 
-    async def load(self, rows: Sequence[Record], schema: Schema = UNTYPED, **context: Any) -> None:
-        """Write and publish a run."""
-        self.runs += 1
+    async def load(self, rows: Sequence[Record], schema: Schema = UNTYPED, **context: Any) -> list[Record]:
+        """Write and publish a run. Returns the records that its commit has refused."""
+        self.runs, refused = self.runs + 1, []
         sink = await self.create_sink(on_delete=context.pop("on_delete", None))
         shard = SinkContext(task="a", run=f"{self.runs:04d}", shard="0", **context)
         try:
             await sink.open(shard)
             await sink.write(Batch("", rows, None, 1, schema=schema))
-            await sink.commit(None, Checkpoint(1))
+            try:
+                await sink.commit(None, Checkpoint(1))
+            except RecordsRefused as error:
+                refused = [at.record for at in error.errors]
+                await sink.commit(None, Checkpoint(1))
             await sink.publish(
                 RunSummary(task="a", run=shard.run, generation=shard.generation, shards=["0"], replaces=shard.replaces)
             )
         finally:
             await sink.shutdown()
+        return refused
 
 
 @pytest.fixture
@@ -195,6 +210,21 @@ async def test_columns_are_added_and_widened(db: Database, crash: str, monkeypat
     assert db.execute('SELECT * FROM "_collect_chunks"') == []
 
 
+async def test_a_unique_index_applies_and_is_not_dropped(db: Database) -> None:
+    await db.load([{"id": 1, "n": 1}])
+    db.execute("CREATE UNIQUE INDEX own ON t (id)")
+    assert await db.load([{"id": 1, "n": 2}, {"id": 2, "n": 2}]) == [{"id": 1, "n": 2}]
+    with pytest.raises(Permanent, match="has not made"):
+        await db.load([{"id": 3, "n": 0.5}])
+    assert db.read_table() == [{"id": 1, "n": 1}, {"id": 2, "n": 2}]
+
+
+async def test_a_table_with_a_key_is_widened(db: Database) -> None:
+    for row in ({"id": 1, "b": "x", "n": 1}, {"id": 2, "b": "x", "n": 0.5}):
+        await db.load([row], mode="upsert", key=["b", "id"])
+    assert [row["n"] for row in db.read_table()] == [1, 0.5]
+
+
 async def test_an_upsert_deletes_and_notices_losses(db: Database) -> None:
     upsert: dict[str, Any] = {"mode": "upsert", "key": ["a", "b"], "replaces": True}
     rows = [{"a": number, "b": "x", "n": 1} for number in range(300)]
@@ -218,6 +248,97 @@ async def test_a_foreign_table_keeps_its_rows_and_types(db: Database) -> None:
         await db.load([{"id": 2, "seen": "2024-01-01T00:00:00.000001"}])
     await db.load([{"ID": 2}])
     assert [row["id"] for row in db.read_table()] == [1, 2]
+
+
+@pytest.mark.parametrize("mode", sorted(SqlAlchemySink.modes))
+async def test_rows_that_break_a_constraint_become_dead_letters(db: Database, mode: str) -> None:
+    db.execute("CREATE TABLE parent (id int PRIMARY KEY)")
+    db.execute("INSERT INTO parent VALUES (1)")
+    db.execute("CREATE TABLE t (id int PRIMARY KEY, n smallint CHECK (n > 0), u int UNIQUE, p int REFERENCES parent)")
+    context: dict[str, Any] = {"mode": mode, "key": ["id"] * (mode == "upsert"), "replaces": mode == "replace"}
+    rows = [{"id": number, "n": 1, "u": number, "p": 1} for number in range(40)]
+    for number, fault in {0: {"n": 0}, 7: {"u": 6}, 8: {"p": 2}, 39: {"n": 2**20}}.items():
+        rows[number] |= fault
+    bad = [rows[number] for number in (0, 7, 8, 39)]
+    good = [row for row in rows if row not in bad]
+    assert (await db.load(rows, **context), db.read_table()) == (bad, good)
+    assert (await db.load(rows, **context), db.read_table()) == (rows if mode == "append" else bad, good)
+
+
+@pytest.mark.parametrize("mode", ["upsert", "replace"])
+async def test_a_copy_is_repaired(db: Database, mode: str) -> None:
+    schema = build_schema(("id", "day"), id="int64", day="timestamp", n="int64")
+    rows = [{"id": n, "day": dt.datetime(2024, 1, 1, tzinfo=dt.UTC), "n": n} for n in range(5)]
+    await db.load(rows, schema, mode=mode, key=[*schema.key] * (mode == "upsert"), replaces=True)
+    before, copy = db.read_table(), CopyContext(task="a", key=schema.key, mode=mode)
+    for damage in ("DELETE FROM t WHERE id = 0", "UPDATE t SET n = 7 WHERE id = 1", "UPDATE t SET id = 9 WHERE id = 2"):
+        db.execute(damage)
+
+    async def read_source(_: RowSelection) -> AsyncIterator[Batch]:
+        yield Batch("", rows, None, None, schema=schema)
+
+    sink, keys = await db.create_sink(on_delete="delete"), [[n, "2024-01-01T00:00:00Z"] for n in (0, 1, 2, 3, 9)]
+    outdated = Repair(rows=Batch("", [], None, None), deleted=keys, selection=RowSelection(keys=keys), digest=0)
+    assert not await sink.repair_copy(copy, outdated)
+    assert len(await repair_rows(sink, copy, keys, read_source)) == 4
+    assert (db.read_table(), await sink.verify_published("a", accept=False)) == (before, "")
+    await sink.shutdown()
+
+
+@pytest.mark.parametrize("lag", [0, 3])
+@pytest.mark.parametrize(
+    ("key", "kind"), [("PRIMARY KEY", "timestamp"), ("", "timestamp"), ("", "int"), ("PRIMARY KEY", "numeric(9, 2)")]
+)
+async def test_each_row_is_collected_once_without_a_key_in_the_sink(
+    db: Database, key: str, kind: str, lag: int
+) -> None:
+    db.execute(f"CREATE TABLE t (id int {key}, seen {kind})")
+    chance, ids, state, cursor, now = random.Random(lag), itertools.count(1000, -2), dict[str, Any](), None, 10
+    collected = list[int]()
+    for run in range(8):
+        late = now - lag
+        now += chance.choice([0, 0, 1, 5])
+        for at in [now, *chance.choices([None, late, now, chance.randint(late, now), 10**9], k=chance.randint(0, 5))]:
+            seen: Any = at and dt.datetime(2024, 1, 1, 0, 0, 0, 100) + dt.timedelta(seconds=at * 200 if at > 99 else at)
+            seen = seen if kind == "timestamp" else None if at == 10**9 else at
+            db.execute("INSERT INTO t VALUES (?, ?)", next(ids) if key else chance.randint(1, 2), seen)
+        since = Since("seen", cursor, lag=lag)
+        request = CollectRequest(task="a", run=str(run), mode="incremental", since=since, source_state=state)
+        source = SqlAlchemySource()
+        await source.initialize(make_context(SqlAlchemySource.Options(url=URL, table="t"), roots=db.roots))
+        [shard] = from_json(to_json(await source.plan(request)))
+        async for batch in source.collect(CollectContext(request=request, shard=msgspec.convert(shard, ShardPlan))):
+            collected, cursor = collected + [row["id"] for row in batch.records], batch.max_cursor or cursor
+        state = from_json(to_json(state | source.source_state))
+        await source.shutdown()
+        assert sorted(collected) == [row["id"] for row in db.read_table()]
+
+
+async def test_another_driver_stores_every_type(tmp_path: Path) -> None:
+    rows = [{"id": 1} | {f"c{n}": pair[0] for n, pair in enumerate(VALUES.values())} | {"c5": 0.1}]
+    with contextlib.closing(sqlite3.connect(tmp_path / "a.db")) as lite:
+        lite.execute("CREATE TABLE _collect_positions (task text)")  # of the plugin sql
+    options = SqlAlchemySink.Options(url="sqlite+pysqlite:///a.db", table="t")
+    await (sink := SqlAlchemySink()).initialize(make_context(options, roots=FolderRoots(tmp_path)))
+    await sink.open(SinkContext(task="a", run="1", shard="0", mode="upsert", key=["id"]))
+    await sink.write(Batch("", rows, None, 1, schema=SCHEMA))
+    await sink.commit(None, Checkpoint(1))
+    assert [row async for batch in sink.read_copy(CopyContext(task="a"), ALL_ROWS) for row in batch.records] == rows
+    await sink.shutdown()
+
+
+async def test_another_driver_keeps_digits_or_warns(tmp_path: Path) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "a.db")) as lite:
+        lite.execute("CREATE TABLE t (n numeric(9, 2), seen datetime, j json)")
+        lite.executescript("INSERT INTO t VALUES (1.123456789012345, '2024-01-01 00:00:00.123456789', '\"1\"')")
+    source, told = SqlAlchemySource(), list[str]()
+    options = SqlAlchemySource.Options(url="sqlite+pysqlite:///a.db", table="t")
+    await source.initialize(replace(make_context(options, roots=FolderRoots(tmp_path)), warn=told.append))
+    context = CollectContext(request=CollectRequest(task="a", run="1", mode="full"), shard=ShardPlan(key="0"))
+    rows = [(row["n"], row["j"]) async for batch in source.collect(context) for row in batch.records]
+    assert rows == [(Decimal("1.123456789012345"), "1")]
+    await source.shutdown()
+    assert "further digits in 'seen'" in told[0]
 
 
 async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:
@@ -273,3 +394,10 @@ async def test_the_rules_of_the_node_apply(isolated: bool, code: str) -> None:
         await source.check_connection()
     await source.shutdown()
     assert refused.value.code == code
+
+
+@pytest.mark.parametrize("lag", [{}, {"lag": "5m"}])
+def test_a_task_without_lag_gets_a_warning(lag: dict[str, str]) -> None:
+    task = build_task("source", {"plugin": "sqlalchemy", "url": URL, "table": "t"})
+    checked = make_checker().check_task_object(task | {"mode": "incremental", "incremental": {"field": "seen"} | lag})
+    assert any("open transactions" in hint for hint in checked.hints) == (not lag)

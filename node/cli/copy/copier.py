@@ -68,7 +68,7 @@ class Copier:
         self._new_folders: dict[Path, Path] = {}
         """Output folders that did not exist before this call -> their nearest parent that did."""
         self._new_databases: set[Path] = set()
-        """SQLite sinks that did not exist before this call."""
+        """Database files that did not exist before this call."""
         self._keeps_state, self._is_abandoned, self._run = True, False, ""
 
     async def copy(self) -> None:
@@ -346,7 +346,9 @@ class Copier:
 
     async def _discard_staged_rows(self) -> None:
         """Drop the staging tables of a failed run, if possible. A new node does that, so no shard is still writing."""
-        tables = {str(sink.table["table"]) for sink in self._list_sinks() if sink.table["plugin"] == "sql"}
+        tables = {
+            str(sink.table["table"]) for sink in self._list_sinks() if sink.table["plugin"] in ("sql", "sqlalchemy")
+        }
         for path in self._new_databases:
             files.remove_unused_database(path, tables)
         if tables:

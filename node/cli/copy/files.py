@@ -5,21 +5,17 @@ a hidden work folder, and moves the finished file to its place. A receipt in the
 file was copied from.
 """
 
-import bz2
 import contextlib
-import functools
 import glob
-import gzip
 import hashlib
-import lzma
 import os
 import re
 import shutil
 import sqlite3
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 import msgspec
 
@@ -27,20 +23,13 @@ from collect_node.plugin.tree import is_pattern
 from node.cli.failures import UsageError
 from node.spec import addresses
 from plugins.files.stores.compression import detect_codec_by_suffix
-from plugins.files.stores.inputs import CORRUPTION_ERRORS, StoredFile, list_members
-from plugins.files.stores.zstd import open_zstd_writer
+from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
 from state.storage.durable import replace_file, sync_folder
 
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
 WORK_SUFFIX = ".collect"
 _WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
-_COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
-    ".gz": lambda file: gzip.GzipFile("", "wb", 6, file),
-    ".bz2": lambda file: bz2.BZ2File(file, "wb"),
-    ".xz": functools.partial(lzma.LZMAFile, mode="wb"),
-    ".zst": open_zstd_writer,
-}
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
 
 
@@ -74,8 +63,8 @@ def locate_work_file(target: str | Path) -> Path:
     """Return where the sink builds a single file. Raises UsageError."""
     path = Path(os.path.realpath(target))
     suffix, compression = addresses.split_suffix(str(target))
-    if compression and compression not in _COMPRESSORS:
-        raise UsageError(f"sink {target}: {compression} cannot be written; use one of {', '.join(_COMPRESSORS)}")
+    if compression and compression not in COMPRESSORS:
+        raise UsageError(f"sink {target}: {compression} cannot be written; use one of {', '.join(COMPRESSORS)}")
     if path.is_dir():
         raise UsageError(f"sink {target}: it is a folder; end it with / to copy into it, or choose another name")
     return path.parent / f".{path.name}{WORK_SUFFIX}" / f"data{suffix}"
@@ -127,7 +116,7 @@ def is_foreign_file(target: Path, origin: str) -> bool:
 
 def move_work_file(work: Path, target: Path, origin: str) -> None:
     """Put the finished file in its place, in one step. Raises OSError, and then leaves the target as it was."""
-    if compress := _COMPRESSORS.get(addresses.split_suffix(target.name)[1]):
+    if compress := COMPRESSORS.get(addresses.split_suffix(target.name)[1]):
         with work.open("rb") as plain, work.with_name("compressed").open("wb") as file:
             with compress(file) as packed:
                 shutil.copyfileobj(plain, packed, 1 << 20)
@@ -193,19 +182,30 @@ def print_files(files: list[Path]) -> None:
 
 
 def remove_unused_database(path: Path, tables: set[str]) -> None:
-    """Remove an SQLite file that has only the sink's own tables, unless a copy into other `tables` has begun there."""
-    with (
-        contextlib.suppress(OSError, sqlite3.Error),
-        contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True)) as db,
-    ):
-        db.execute(
-            "PRAGMA locking_mode = EXCLUSIVE"
-        )  # needs no room for shared memory, and fails if the file is in use
-        names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master")}
-        targets = db.execute("SELECT target FROM _collect_identities") if "_collect_identities" in names else ()
+    """Remove a database file that has only the sink's own tables, unless a copy into other `tables` has begun there."""
+    with contextlib.suppress(OSError, sqlite3.Error), _lock_database(path) as db:
+        names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master").fetchall()}
+        has_targets = "_collect_identities" in names
+        targets = db.execute("SELECT target FROM _collect_identities").fetchall() if has_targets else ()
         if all(name.startswith("_collect_") for name in names) and all(target in tables for (target,) in targets):
-            for suffix in ("", "-wal", "-shm", "-journal"):
+            for suffix in ("", "-wal", "-shm", "-journal", ".wal"):
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def _lock_database(path: Path) -> Iterator[Any]:
+    """Open a file of SQLite or DuckDB. That, or its first statement, fails if the file is in use."""
+    with path.open("rb") as file:
+        is_duckdb = file.read(12).endswith(b"DUCK")
+    if is_duckdb:
+        from plugins.sql.duckdb_file import lock_file
+
+        with lock_file(path) as db:
+            yield db
+    else:
+        with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?mode=rw", uri=True)) as lite:
+            lite.execute("PRAGMA locking_mode = EXCLUSIVE")  # needs no room for shared memory
+            yield lite
 
 
 def remove_empty_folders(folder: Path, keep: Path) -> None:

@@ -35,18 +35,25 @@ from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
 from plugins.files.stores.tar import Member, list_tar_members, open_tar_member
-from plugins.files.stores.zstd import open_zstd_reader
+from plugins.files.stores.zstd import open_zstd_reader, open_zstd_writer
 
 CORRUPTION_ERRORS = (
     EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, tarfile.TarError, NotImplementedError,
 )  # fmt: skip
 """What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
-_DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {
+DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {
     "gzip": gzip.open,
     "bz2": bz2.open,
     "xz": lzma.open,
     "zstd": open_zstd_reader,
 }
+COMPRESSORS: dict[str, Callable[[IO[bytes]], Any]] = {
+    ".gz": lambda file: gzip.GzipFile("", "wb", 6, file),
+    ".bz2": lambda file: bz2.BZ2File(file, "wb"),
+    ".xz": lambda file: lzma.LZMAFile(file, "wb"),  # noqa: SIM115 -- the caller closes it
+    ".zst": open_zstd_writer,
+}
+"""By the suffix of the file. Closing a compressor leaves its file open."""
 _HIDDEN_MEMBER = re.compile(r"^__MACOSX/|(?:^|/)\.(?!\.?/)")
 MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
@@ -210,8 +217,8 @@ class InputFile(msgspec.Struct, frozen=True):
                 stream = exit_stack.enter_context(self.file.open())
             if self.codec == "zip":
                 stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(zipfile.ZipFile(stream))))
-            if (codec := self.codec if self.member is None else _split_codec(self.member)[1]) in _DECOMPRESSORS:
-                stream = exit_stack.enter_context(_DECOMPRESSORS[codec](stream))
+            if (codec := self.codec if self.member is None else _split_codec(self.member)[1]) in DECOMPRESSORS:
+                stream = exit_stack.enter_context(DECOMPRESSORS[codec](stream))
             yield stream
 
     def _open_member(self, archive: zipfile.ZipFile) -> IO[bytes]:
@@ -228,7 +235,7 @@ def _open_tar(file: StoredFile) -> Iterator[IO[bytes]]:
     with file.open() as stream:
         codec = "xz" if file.name.lower().endswith(".lzma") else detect_codec_by_content(stream.read(16))
         stream.seek(0)
-        with _DECOMPRESSORS.get(codec, contextlib.nullcontext)(stream) as content:
+        with DECOMPRESSORS.get(codec, contextlib.nullcontext)(stream) as content:
             yield content
 
 
@@ -236,7 +243,7 @@ def _split_codec(member: str) -> tuple[str, Compression]:
     """Split the name of a member, which may itself be compressed: `a.CSV.gz` gives ("a.csv", "gzip")."""
     stem, dot, suffix = member.lower().rpartition(".")
     codec = SUFFIXES.get(dot + suffix, "none")
-    return (stem, codec) if codec in _DECOMPRESSORS else (member.lower(), "none")
+    return (stem, codec) if codec in DECOMPRESSORS else (member.lower(), "none")
 
 
 def hash_text(text: str) -> str:

@@ -2,9 +2,12 @@
 
 import contextlib
 from collections.abc import Iterator
+from pathlib import PurePath
 from typing import IO
 
 from collect_node.plugin import Permanent, Retryable
+from plugins.files.stores.compression import SUFFIXES
+from plugins.files.stores.inputs import CORRUPTION_ERRORS, DECOMPRESSORS
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.log import is_current_version, read_current_state
 
@@ -28,8 +31,11 @@ class PublishedFiles:
             store, names = self._folder, (self._log.locate_part(self._folder, part) for part in parts)
         for name in names:
             if name and store.has_file(name):
+                decompress = DECOMPRESSORS.get(SUFFIXES.get(PurePath(name).suffix.lower(), "none"))
                 with store.open_file(name) as file:
-                    yield name, file
+                    with self.explain_errors(name):
+                        content = decompress(file) if decompress else file
+                    yield name, content
             else:
                 self._require_same_result()
 
@@ -37,7 +43,7 @@ class PublishedFiles:
     def explain_errors(self, name: str) -> Iterator[None]:
         try:
             yield
-        except (ValueError, OSError) as error:
+        except (ValueError, OSError, *CORRUPTION_ERRORS) as error:
             self._require_same_result()
             raise Permanent(
                 f"{self._path}: the published file {name} cannot be read ({error}); restore it, or run the task with "

@@ -6,15 +6,19 @@ shows both the old and the new ones.
 """
 
 import contextlib
+import io
 import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import PurePath
+from typing import Any
 
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError
-from plugins.files.stores.store import FileStore, rename_file
+from plugins.files.stores.inputs import COMPRESSORS
+from plugins.files.stores.store import FileStore, NewFile, rename_file
 from plugins.files.writing.commits import COMMITS_FOLDER, TEMP_FOLDER, get_run_folder, list_run_folders, to_file_name
 from plugins.files.writing.log import (
     PageLost,
@@ -139,8 +143,8 @@ class OutputFolder:
         parts = [log.locate_part(self.store, part) or part.file for run in runs for part in run.parts]
         columns = self.unify_columns([run.columns for run in runs])
         name = f".{self.single_file}.{log.sequence}.{secrets.token_hex(8)}.tmp"
-        with self.parent_store.create_file(name) as file:
-            self.join_parts(parts, file, columns)
+        with self.parent_store.create_file(name) as file, _compress_file(file, self.single_file) as packed:
+            self.join_parts(parts, packed, columns)
         return name
 
     def _apply_version(
@@ -205,3 +209,19 @@ class OutputFolder:
             return False
 
         return [name for name in names if name not in hidden and is_abandoned(name.rpartition("/")[2])]
+
+
+class _FileWriter(io.RawIOBase):
+    """Lets a compressor write to a new file."""
+
+    def __init__(self, file: NewFile) -> None:
+        self._file = file
+
+    def write(self, data: Any) -> int:
+        self._file.write(block := bytes(data))
+        return len(block)
+
+
+def _compress_file(file: NewFile, name: str) -> contextlib.AbstractContextManager[Any]:
+    compress: Any = COMPRESSORS.get(PurePath(name).suffix.lower())
+    return compress(_FileWriter(file)) if compress else contextlib.nullcontext(file)

@@ -53,6 +53,7 @@ from plugins.files.stores.address import check_store, find_ignored_access, is_ur
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.compression import SUFFIXES as CODEC_SUFFIXES
+from plugins.files.stores.inputs import COMPRESSORS
 from plugins.files.stores.sftp import Sftp
 from plugins.files.stores.store import FolderStore, NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
@@ -134,9 +135,9 @@ class FileSinkOptions(PluginOptions, kw_only=True):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         yield from find_ignored_access(self)
-        if self.partition and self.path.lower().endswith(SUFFIXES[self.format]):
+        if self.partition and split_sink_path(self.path, self.format)[1]:
             yield report_ignored("partition", "if path names a single file", "name a folder in path")
-        if self.compact and self.path.lower().endswith(SUFFIXES[self.format]):
+        if self.compact and split_sink_path(self.path, self.format)[1]:
             yield report_ignored("compact", "if path names a single file")
 
 
@@ -201,8 +202,9 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         await super().initialize(context)
         self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
-        if self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
-            context.warn(f"{self._path} is a folder, not a compressed file; only `collect copy` writes such a file")
+        if not self._single_file and self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
+            remedy = f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
+            context.warn(f"{self._path} is a folder, not a compressed file; {remedy}")
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._keeps_layout = context.legacy and not self.options.compact
@@ -622,7 +624,9 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 def split_sink_path(path: str, plugin: str) -> tuple[str, str]:
     """Return the folder of a sink, and the name of its single output file; "" if the folder is the result."""
     folder, slash, name = path.rpartition("/")
-    if not name.lower().endswith(SUFFIXES[plugin]):
+    stem, dot, codec = name.lower().rpartition(".")
+    is_compressed = plugin != "parquet" and dot + codec in COMPRESSORS
+    if not (stem if is_compressed else name.lower()).endswith(SUFFIXES[plugin]):
         return path, ""
     root, colon, file = name.rpartition(":")
     return f"{folder}{slash}{root}{colon}.{file}", file

@@ -1,11 +1,14 @@
 import asyncio
+import gzip
 import itertools
+import lzma
 import multiprocessing
 import os
 import random
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
@@ -19,6 +22,7 @@ from collect_node.plugin import (
     RunSummary,
     SinkContext,
 )
+from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
@@ -413,7 +417,28 @@ async def test_a_commit_by_an_older_version_has_no_highest_value(tmp_path: Path)
 
 async def test_a_path_like_a_compressed_file_gets_a_warning(tmp_path: Path) -> None:
     sink, warnings = CsvSink(), list[str]()
-    context = make_context(CsvSink.Options(path="out.csv.zst"), roots=FolderRoots(tmp_path))
+    context = make_context(CsvSink.Options(path="out.csv.zip"), roots=FolderRoots(tmp_path))
     await sink.initialize(replace(context, warn=warnings.append))
     await sink.shutdown()
     assert "is a folder, not a compressed file" in warnings[0]
+
+
+@pytest.mark.parametrize("kind", [CsvSink, JsonlSink])
+@pytest.mark.parametrize(("suffix", "unpack"), [(".gz", gzip.open), (".xz", lzma.open), (".zst", pa.input_stream)])
+async def test_a_single_file_is_compressed(tmp_path: Path, kind: Any, suffix: str, unpack: Any) -> None:
+    plain, packed = f"out.{kind.format}", f"out.{kind.format}{suffix}"
+    for path, run in itertools.product((plain, packed), (R1, R2)):
+        sink = await make_sink(tmp_path, kind, path=path)
+        await sink.open(SinkContext(task="t", run=run, shard="0"))
+        await sink.write(make_batch(ROWS, None, 1))
+        await sink.commit(None, Checkpoint(1))
+        await sink.publish(RunSummary(task="t", run=run, shards=("0",)))
+        await sink.shutdown()
+    with unpack(tmp_path / packed) as file:
+        assert file.read() == (tmp_path / plain).read_bytes() != (tmp_path / packed).read_bytes()
+    sink = await make_sink(tmp_path, kind, path=packed)
+    assert sum([len(batch.records) async for batch in sink.read_copy(CopyContext(task="t"), ALL_ROWS)]) == 2 * len(ROWS)
+    (tmp_path / packed).write_bytes((tmp_path / packed).read_bytes()[:-9])
+    with pytest.raises(Permanent, match="cannot be read"):
+        _ = [batch async for batch in sink.read_copy(CopyContext(task="t"), ALL_ROWS)]
+    await sink.shutdown()

@@ -19,6 +19,7 @@ from collect_node.plugin import Columns, Field, Permanent, Retryable, Schema, bu
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
 from node.spec import addresses
 from plugins.sql import duckdb_session, duckdb_types
+from plugins.sql.duckdb_file import open_shared_file
 from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
 from tests.plugins.databases import query_file
@@ -208,3 +209,12 @@ def test_the_suffix_or_the_scheme_chooses_duckdb() -> None:
     for address in ("shop.duckdb", "duckdb:shop.duckdb", "duckdb:shop.db", "duckdb:///shop"):
         options = {name: value for name, value in addresses.build_sink(address).items() if name != "plugin"}
         assert SqlSink.Options(**options, table="t").parsed_url.dialect.schemes == ("duckdb",)
+
+
+def test_sql_cannot_read_the_proxy_of_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HTTP_PROXY", "http://user:swordfish@proxy")
+    file = open_shared_file(tmp_path / "a.duckdb")
+    settings = file.acquire(writes=True).execute("SELECT value FROM duckdb_settings()").fetchall()
+    file.release()
+    file.close()
+    assert "swordfish" not in str(settings)

@@ -19,8 +19,9 @@ import pytest
 import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
 from tests.node.cli.copy.test_servers import ORDERS, ROWS, create_database, run_psql
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.files.parquet_runs import query_duckdb
+from tests.plugins.sql.test_duckdb import open_as_analyst
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -273,3 +274,18 @@ def test_a_trial_names_what_a_user_lacks_and_creates_nothing(postgresql_logical:
         run_psql(shop, CHANGES)
         wait_for(lambda: is_equal(shop, mirror))
     assert run_psql(shop, LEFT) == [publication] * bool(publication)
+
+
+def test_a_mirror_in_duckdb_waits_for_an_analyst(postgresql_logical: str) -> None:
+    def is_mirrored() -> bool:
+        return [row for (row,) in query_file(Path("m.duckdb"), ROWS.format("orders"))] == run_psql(
+            shop, ROWS.format("orders")
+        )
+
+    shop = create_database(postgresql_logical, SHOP)
+    with follow_source(shop, "m.duckdb"):
+        assert is_mirrored()
+        with open_as_analyst(Path("m.duckdb")) as pid:
+            run_psql(shop, CHANGES)
+            wait_for(lambda: f"PID {pid}" in LOG.read_text())
+        wait_for(is_mirrored)

@@ -145,7 +145,7 @@ def test_a_failed_copy_leaves_no_staged_rows_and_no_new_file(postgresql: str) ->
     read_result("t.csv", reports, *strict)
     before = run_psql(reports, tables)
     Path("t.csv").write_text(f"id\n{rows}1,2\n")
-    for sink in (reports, "new/t.db"):
+    for sink in (reports, "new/t.db", "new/t.duckdb"):
         read_result("t.csv", sink, *strict, code=1)
     assert (run_psql(reports, tables), run_psql(reports, "SELECT id FROM t")) == (before, ["1"])
     assert list(read_tree()) == ["t.csv"]

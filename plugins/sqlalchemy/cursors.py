@@ -1,0 +1,148 @@
+"""Chooses the rows of an incremental run. `plugins.boundary` explains what happens to the rows at its boundary.
+
+The database selects a few rows too many, because a driver may round times. The values that it returns then decide.
+"""
+
+import contextlib
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+import sqlalchemy as sa
+
+from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Schema, Since, ordering
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.values import convert_value, to_json_value
+from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
+
+_TIME_KINDS = ("date", "datetime", "timestamp")
+_CURSOR_KINDS = ("int64", "decimal", "float64", *_TIME_KINDS)
+
+
+class _Window(msgspec.Struct):
+    """The end of a shard. `cursor`: the upper bound. Times from `max_time` on are as unusable as NULL.
+
+    The rest is for sinks without a key. `until`: the highest value that is collected apart from `groups`. `below`: that
+    value is left out. `knows_unusable`: the plan has noted the keys of all rows without a usable value.
+    """
+
+    cursor: Any
+    max_time: str
+    until: Any = None
+    below: bool = False
+    groups: list[KeyGroup] = []
+    knows_unusable: bool = True
+
+
+class TableCursor:
+    """The cursor column of one table."""
+
+    def __init__(self, db: sa.Connection, table: sa.Table, schema: Schema, since: Since) -> None:
+        self._db, self._table, self._schema, self._since = db, table, schema, since
+        self._fields = schema.index_fields()
+        usable = [name for name, field in self._fields.items() if field.type.kind in _CURSOR_KINDS]
+        if since.field not in usable:
+            problem = f"table {table.name!r} has no column {since.field!r} with numbers or times"
+            raise Permanent(f"{problem}; it has: {', '.join(usable) or 'none'}", code="field")
+        self._column, self._type = table.c[since.field], self._fields[since.field].type
+
+    def plan_window(self, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
+        """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
+        top = self._db.scalar(sa.select(sa.func.max(self._column)).where(~self._select_unusable(max_time)))
+        top, since = to_json_value(build_loader(self._type)(top)), self._since
+        if since.keyed:
+            return msgspec.to_builtins(_Window(top, max_time)), BoundaryPlan(BoundaryState(), [])
+        bound = ordering.pick_higher(top, since.value) if since.lag or top is None else top
+        rows, identify = BoundaryRows(since, bound, last), self._build_identifier()
+        ranges = (self._select_range(group.first_value, group.value) for group in rows.groups)
+        names = {since.field, *(self._schema.key or self._fields)}
+        schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
+        query = sa.select(*(self._table.c[field.name] for field in schema.fields)).order_by(*self._table.primary_key)
+        query = query.where(sa.or_(self._select_unusable(max_time), *ranges))
+        with contextlib.closing(select_records(self._db, query, schema)) as records:
+            for record in records:
+                if (value := self._get_usable_value(record, max_time)) is None:
+                    rows.null_cursor.add(identify(record))
+                else:
+                    rows.add_row(identify(record), value)
+        plan = plan_boundary(since, rows, last)
+        window = _Window(top, max_time, plan.end, plan.covers_bound, plan.groups, plan.state.null_cursor is not None)
+        return msgspec.to_builtins(window), plan
+
+    def select_candidates(self, end: Position) -> sa.ColumnElement[bool]:
+        window, low = msgspec.convert(end, _Window), self._since.value
+        ranges = [self._select_range(at.first_value, at.value) for at in window.groups if at.value is not None]
+        return sa.true() if low is None else sa.or_(self._column.is_(None), self._select_range(low), *ranges)
+
+    def filter_records(self, records: Iterator[Record], end: Position) -> Iterator[Record]:
+        """If the sinks have keys, rows above the upper bound are collected now and again with the next run."""
+        window, since, identify = msgspec.convert(end, _Window), self._since, self._build_identifier()
+        is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
+        is_past_end = ordering.build_cursor_filter(window.until, inclusive=window.below)
+        tests = [
+            (at, at.value is not None and at.build_value_filter(since), at.build_key_filter()) for at in window.groups
+        ]
+        for record in records:
+            if (value := self._get_usable_value(record, window.max_time)) is None:
+                is_wanted = since.keyed or not window.knows_unusable
+                groups = [(group, has_key) for group, has_value, has_key in tests if not has_value]
+            else:
+                is_wanted = is_new(value) and (since.keyed or not is_past_end(value))
+                groups = [(group, has_key) for group, has_value, has_key in tests if has_value and has_value(value)]
+            key = identify(record) if groups else None
+            if is_wanted or any(has_key(group.identify_row(key, value)) for group, has_key in groups):
+                yield record
+
+    def complete_batch(self, batch: Batch, end: Position) -> Batch:
+        """Set the cursor. Reject the rows without a usable value, if they are too many to remember."""
+        batch.max_cursor = "" if end["cursor"] is None else end["cursor"]
+        if not end["knows_unusable"]:
+            reason = f"{self._since.field!r} is NULL or in the future; give every sink a key to collect such records"
+            rows = [(row, self._get_usable_value(row, end["max_time"]) is None) for row in batch.records]
+            batch.records = [row for row, is_unusable in rows if not is_unusable]
+            batch.rejected = [Rejected(row, reason, "no-cursor") for row, is_unusable in rows if is_unusable]
+        return batch
+
+    def _get_usable_value(self, record: Record, max_time: str) -> Any:
+        value = to_json_value(record[self._since.field])
+        return None if value is None or (self._type.kind in _TIME_KINDS and value >= max_time) else value
+
+    def _build_identifier(self) -> Callable[[Record], Position]:
+        """Return a function for the key of a row. Without one, equal rows are numbered."""
+        key, counts = [self._fields[name] for name in self._schema.key], Counter[str]()
+
+        def identify_row(record: Record) -> Position:
+            if len(key) == 1 and key[0].type.kind == "int64":
+                return record[key[0].name]
+            if key:
+                return [dump_value(record[field.name], field.type) for field in key]
+            digest = hashlib.blake2b(to_json(to_json_value(record)), digest_size=12).hexdigest()
+            counts[digest] += 1
+            return [digest, counts[digest]]
+
+        return identify_row
+
+    def _select_unusable(self, max_time: str) -> sa.ColumnElement[bool]:
+        is_null = self._column.is_(None)
+        return is_null | (self._column >= self._bind_value(max_time)) if self._type.kind in _TIME_KINDS else is_null
+
+    def _select_range(self, low: Any, high: Any = None) -> sa.ColumnElement[bool]:
+        """Select at least the values from `low` to `high`, with a margin of one unit or one second."""
+        above: sa.ColumnElement[bool] = self._column >= self._bind_value(ordering.move_back(low, 1))
+        return above if high is None else above & (self._column <= self._bind_value(ordering.move_back(high, -1)))
+
+    def _bind_value(self, value: Any) -> Any:
+        own, key = self._type, ordering.to_sort_key(value)
+        try:
+            if key is not None and key[0] == ordering.NUMBER and own.kind == "int64":
+                return sa.literal(max(-(2**63), min(math.floor(key[1]), 2**63 - 1)), sa.BigInteger())
+            if key is not None and key[0] == ordering.INSTANT and own.kind == "date":
+                value = ordering.from_sort_key(key)[:10]
+            return convert_value(value, type(own)(own.kind))
+        except ValueError as error:
+            problem = f"the cursor {value!r} does not fit column {self._since.field!r}"
+            raise Permanent(f"{problem}: {error}", code="range") from None
