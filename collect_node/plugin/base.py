@@ -132,6 +132,7 @@ class Source(Plugin[OptionsT]):
         misses_late_commits: The cursor may pass rows of open transactions, so a task without `lag` gets a warning.
         limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
             task's rate limit, to records.
+        writes_paths: `list_paths` names folders that it writes to, as for downloads. They need not exist.
         counted_positions: The numbers in positions count bytes, records or pages, so `collect task erase` does not
             mistake them for the values of a field.
         default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
@@ -157,6 +158,7 @@ class Source(Plugin[OptionsT]):
     deduplicates_overlap: ClassVar[bool] = False
     misses_late_commits: ClassVar[bool] = False
     limits_own_rate: ClassVar[bool] = False
+    writes_paths: ClassVar[bool] = False
     counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000
     columnar: ClassVar[bool] = False

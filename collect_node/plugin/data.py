@@ -253,6 +253,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
             need no conversion. Otherwise JSON forms are cheapest. False for a `legacy` task.
         changes: For a source that `captures_changes`.
         interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
+        is_preview: The records are only shown, as by `collect try`, so the source should store nothing.
 
     """
 
@@ -266,6 +267,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     accepts_columns: bool = False
     changes: ChangeContext = ChangeContext()
     interrupted: bool = False
+    is_preview: bool = False
 
 
 class Checkpoint(msgspec.Struct, frozen=True):

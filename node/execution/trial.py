@@ -193,7 +193,11 @@ async def _fill_sample(
     request = msgspec.structs.replace(plugins.build_request(), schema=source.schema)
     for plan in plans:
         context = CollectContext(
-            request=request, shard=plan, batch_records=max(max_records, 20), changes=changes or ChangeContext()
+            request=request,
+            shard=plan,
+            batch_records=max(max_records, 20),
+            changes=changes or ChangeContext(),
+            is_preview=True,
         )
         async with contextlib.AsyncExitStack() as stack:
             batches = source.preview_table(result.stream, context) if changes else source.collect(context)

@@ -271,6 +271,7 @@ class PluginChecker:
     def _check_paths(
         self, role: str, plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems, *, placed: bool
     ) -> None:
+        role = "sink" if issubclass(plugin, Source) and plugin.writes_paths else role
         for path in plugin.list_paths(options):
             location = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
@@ -303,7 +304,7 @@ class PluginChecker:
                     value=path,
                     remedy=f"check the path; the root is {self._describe_root(root)} of the node that you submit to",
                 )
-            elif issubclass(plugin, Source):
+            elif role == "source" and issubclass(plugin, Source):
                 self._check_source_files(plugin, options, (folder, relative), pointer, problems)
             elif role == "sink" and (obstacle := find_unwritable_part(folder, relative)) is not None:
                 problems.add(

@@ -18,7 +18,7 @@ from multidict import CIMultiDict
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
-from plugins.web.urls import get_origin, get_site, normalize_url
+from plugins.web.urls import get_origin, get_site, is_login_url, normalize_url
 
 if TYPE_CHECKING:
     from playwright.async_api import BrowserContext, Page, Route
@@ -90,7 +90,8 @@ class Browser:
         if is_static and request.url in self._files:
             return self._files[request.url]
         response = await client.follow_redirects(request)
-        is_reusable = is_static and response.status == 200 and "no-" not in response.headers.get("Cache-Control", "")
+        is_file = is_static and response.status == 200 and not response.is_html
+        is_reusable = is_file and "no-" not in response.headers.get("Cache-Control", "")
         if is_reusable and sum(len(file.body) for file in (*self._files.values(), response)) <= MAX_CACHE_BYTES:
             self._files[request.url] = response
         return response
@@ -250,9 +251,19 @@ class _Tab:
             self._pending.discard(task)
             self._active_at = time.monotonic()
         self.has_left_origin |= is_navigation and get_origin(response.url if response else url) != self._origin
-        if response is not None and response.status in (401, 403) and self._options.login and self._is_own(url):
-            self._outcome = response._replace(url=self._document.url)
+        if response is not None and self._stays and self._is_own(url):
+            self._note_expired_session(request.url, response)
         return response
+
+    def _note_expired_session(self, url: str, response: SiteResponse) -> None:
+        """Make the whole page answer as a request for its data did, if that asks for a login."""
+        if (login := self._options.login) is None:
+            return
+        is_form = is_login_url(response.url) or response.url.partition("?")[0] == login.url.partition("?")[0]
+        if is_form and response.url != url:
+            self._outcome = SiteResponse(self._document.url, 302, CIMultiDict(Location=login.url))
+        elif response.status in (401, 403):
+            self._outcome = response._replace(url=self._document.url)
 
     async def _send_request(self, request: Any) -> SiteResponse:
         client, sender = self._client, normalize_url(request.frame.url) or self._document.url

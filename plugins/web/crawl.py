@@ -68,6 +68,7 @@ class CrawlSource(Source[CrawlOptions]):
     """Pages of web sites, found by their links or in sitemaps."""
 
     limits_own_rate = True
+    writes_paths = True
     deterministic = False
     operational_options = frozenset(
         {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "timeout", "user_agent"}
@@ -107,7 +108,7 @@ class CrawlSource(Source[CrawlOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         seeds = self._seeds[context.shard.key]
         async with (
-            contextlib.aclosing(PageFetcher(self.context, seeds)) as visitor,
+            contextlib.aclosing(PageFetcher(self.context, seeds, is_preview=context.is_preview)) as visitor,
             contextlib.aclosing(_Crawl(self.context, seeds, visitor).read_batches(context)) as batches,
         ):
             async for batch in batches:

@@ -46,10 +46,13 @@ def name_file(url: str) -> str:
 
 
 class Downloader:
-    """The downloads of one shard. `site`: its first URL."""
+    """The downloads of one shard. `site`: its first URL. `is_preview`: the files only get their names."""
 
-    def __init__(self, client: SiteClient, session: LoginSession | None, options: Download, site: str) -> None:
+    def __init__(
+        self, client: SiteClient, session: LoginSession | None, options: Download, site: str, *, is_preview: bool
+    ) -> None:
         self._client, self._session, self._options, self._site = client, session, options, site
+        self._is_preview = is_preview
         self._store: FileStore | None = None
         self._slots = asyncio.Semaphore(client.options.concurrency)
         self._paths: dict[str, str | None] = {}
@@ -87,7 +90,7 @@ class Downloader:
         assert self._store is not None
         name = name_file(url)
         async with self._slots:
-            if not await self._call_store(self._store.has_file, name):
+            if not (self._is_preview or await self._call_store(self._store.has_file, name)):
                 with translate_disk_errors(tempfile.gettempdir()), tempfile.TemporaryFile() as file:
                     if (error := await self._fetch_with_retry(url, file)) is not None:
                         return Rejected(url, f"download: {error}", "download")

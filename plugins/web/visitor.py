@@ -35,7 +35,7 @@ VisitOutcome = WebPage | Dropped | CollectError
 class PageFetcher:
     """The pages and files of one shard. `seeds`: only their servers get the headers of the task. Call `aclose`."""
 
-    def __init__(self, context: PluginContext, seeds: Sequence[str]) -> None:
+    def __init__(self, context: PluginContext, seeds: Sequence[str], *, is_preview: bool = False) -> None:
         self._context, self.client = context, SiteClient(context, seeds)
         self._options: CrawlOptions = context.options
         options, client = self._options, self.client
@@ -43,7 +43,9 @@ class PageFetcher:
         self._rendered = CrawlScope(["*"], options.render if isinstance(options.render, list) else [], [])
         self._tabs = asyncio.Semaphore(min(MAX_TABS, options.concurrency))
         self._session = LoginSession(client, options.login, self._browser) if options.login else None
-        self._downloader = Downloader(client, self._session, options.download, seeds[0]) if options.download else None
+        self._downloader = options.download and Downloader(
+            client, self._session, options.download, seeds[0], is_preview=is_preview
+        )
         self._parameters = ParameterFilter(options, context.warn)
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 

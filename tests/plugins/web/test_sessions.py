@@ -231,7 +231,12 @@ async def test_an_isolated_tenant_gets_no_browser(shop: Shop) -> None:
 @NEEDS_BROWSER
 @pytest.mark.slow
 async def test_scripts_run_within_the_session_and_the_rate_limit(shop: Shop) -> None:
-    shop.products, shop.session_requests = dict([*shop.products.items()][:5]), 9
+    def expire_once(request: web.Request) -> None:
+        if request.path == "/api/stock/2" and shop.logins == 1:
+            shop.sessions.clear()
+
+    shop.products = dict([*shop.products.items()][:5])
+    intercept_requests(shop, expire_once)
     crawl = await Crawl(shop).run(
         render=["/products/*"],
         wait_for=".stock",
@@ -241,7 +246,7 @@ async def test_scripts_run_within_the_session_and_the_rate_limit(shop: Shop) -> 
         concurrency=1,
     )
     assert [record["stock"] for record in crawl.products] == [str(at.stock) for at in shop.products.values()]
-    assert (crawl.rejected, shop.logins > 1) == ([], True)
+    assert (crawl.rejected, shop.logins) == ([], 2)
     assert shop.api.taken == len(shop.requested_paths)
 
 
