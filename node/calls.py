@@ -127,6 +127,7 @@ class TaskSearch(Call[R], kw_only=True):
     tenant: str | None = None
     name: str | None = None
     last_run: str | None = None
+    dead_letters: bool = False
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

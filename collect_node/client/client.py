@@ -51,7 +51,10 @@ from collect_node.schema.results import RunResult
 from collect_node.schema.tasks import (
     BulkSubmitResult,
     Coverage,
+    DeadLetterGroup,
     DeadLetterPage,
+    EditPlan,
+    StreamDetail,
     DeletionReport,
     ErrorEntry,
     FailureSummary,
@@ -458,6 +461,10 @@ class AsyncClient(Connection):
         """List up to 1000 shards of the latest run, the unfinished ones first."""
         return await self._get(list[Shard], "tasks", ref, "shards", by_state=True)
 
+    async def get_streams(self, ref: str, *, tenant: str | None = None) -> list[StreamDetail]:
+        """Return the streams of a task with their freshness, their rows and their schema changes."""
+        return await self._get(list[StreamDetail], "tasks", ref, "streams", tenant=tenant)
+
     async def get_coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
         """Return the cursor of a task, and the ranges that are collected, missing, or collected twice."""
         return await self._get(Coverage, "tasks", ref, "coverage", tenant=tenant)
@@ -478,6 +485,10 @@ class AsyncClient(Connection):
     ) -> DeadLetterPage:
         """Return up to `limit` rejected records of a task. `cursor` is the field `next` of the previous page."""
         return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", tenant=tenant, cursor=cursor, limit=limit)
+
+    async def group_dead_letters(self, ref: str, *, tenant: str | None = None) -> list[DeadLetterGroup]:
+        """Group the dead letters of a task by stream, column and cause, the largest group first."""
+        return await self._get(list[DeadLetterGroup], "tasks", ref, "dead-letters", "causes", tenant=tenant)
 
     async def summarize_failures(self) -> FailureSummary:
         """Group the 1000 most recently failed tasks by the cause of their failure."""
@@ -555,6 +566,10 @@ class AsyncClient(Connection):
         """Change `priority`, `limits` or `retry` of a task, even while it runs: `{"limits": {"rate": "50/s"}}`."""
         return await self._change("PATCH", Task, "tasks", ref, tenant=tenant, json=changes, if_match=if_match)
 
+    async def plan_edit(self, ref: str, spec: Any, *, tenant: str | None = None) -> EditPlan:
+        """Report what `replace_task` would do with this spec, without changing the task."""
+        return await self._change("POST", EditPlan, "tasks", ref, "plan", tenant=tenant, json=spec)
+
     async def replace_task(
         self, ref: str, spec: Any, *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
@@ -589,9 +604,16 @@ class AsyncClient(Connection):
         """Accept the run with the id `run`, or the last unusual run, so that similar runs raise no anomaly alert."""
         return await self.control_task(ref, "normal", {"run": run, "undo": undo}, tenant=tenant)
 
-    async def discard_dead_letters(self, ref: str, *, tenant: str | None = None) -> Task:
-        """Delete all dead letters of a task without delivering them."""
-        return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant)
+    async def backfill_task(self, ref: str, start: Any, end: Any, *, tenant: str | None = None) -> Task:
+        """Start a run of a range task that collects what is missing from `start` up to, but not including, `end`."""
+        return await self.control_task(ref, "backfill", {"from": start, "to": end}, tenant=tenant)
+
+    async def discard_dead_letters(
+        self, ref: str, *, tenant: str | None = None, cause: str | None = None, ids: Iterable[str] | None = None
+    ) -> Task:
+        """Delete dead letters of a task without delivering them: all, or those with this `cause` or these `ids`."""
+        query = {"cause": cause, "ids": None if ids is None else ",".join(_list_strings(ids)) or ","}
+        return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant, query=query)
 
     # ---- nodes
 

@@ -120,6 +120,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         ranges: What the load has yet to read. None: it has not begun to read.
         status: "stopped" if the table cannot be followed, and "dropped" if the source no longer has it.
         reason: Why it has this status, or why it is being loaded.
+        records: The rows and changes that were read since its last load began.
 
     """
 
@@ -132,6 +133,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
     ranges: list[Any] | None = None
     status: Literal["", "stopped", "dropped"] = ""
     reason: str = ""
+    records: int = 0
 
 
 class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):

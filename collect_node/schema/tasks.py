@@ -255,7 +255,8 @@ class Shard(msgspec.Struct, kw_only=True):
     """One part of a run, executed by one node.
 
     `position` is the checkpoint up to which its sinks have committed. `seconds` is the time that its last attempt has
-    spent in the source, at the rate limit, in the transforms and in the sinks.
+    spent in the source, at the rate limit, in the transforms and in the sinks. That attempt began at `started_at`, and
+    last reported its progress or its end at `updated_at`.
     """
 
     id: str
@@ -270,6 +271,8 @@ class Shard(msgspec.Struct, kw_only=True):
     records: RecordCounts
     error: str | None
     seconds: dict[str, float] = {}
+    started_at: str | None = None
+    updated_at: str | None = None
 
 
 class ResultPage(msgspec.Struct, kw_only=True):
@@ -358,6 +361,43 @@ class LogEntry(msgspec.Struct):
     node: str | None = None
 
 
+class StreamDetail(StreamStatus, kw_only=True):
+    """One stream of a task over all runs that are kept.
+
+    With change data capture, `mode` is "changes", and `state` can be "streaming", "loading", "stopped" or "dropped".
+
+    - `rows`, `rows_since`: the records written since the stream was last loaded in full, and the start of the first
+      run that is counted. A row that was updated counts again.
+    - `copied_at`: the copy has the source's data as of this time.
+    - `lag_s`: with change data capture, the seconds by which the copy is behind the source.
+    - `columns`: the fields of the source that runs have recorded, with their types if those were recorded too.
+    - `schema_changes`: what runs have changed in the sinks, the newest first. `at` is the start of the run.
+    """
+
+    rows: int | None = None
+    rows_since: str | None = None
+    copied_at: str | None = None
+    lag_s: float | None = None
+    columns: dict[str, str | None] = {}
+    schema_changes: list[LogEntry] = []
+
+
+class EditPlan(msgspec.Struct, kw_only=True):
+    """What replacing the spec of a task would do.
+
+    - `revision`: that of the task with which the new spec was compared. Send it as If-Match to apply the change.
+    - `changes`: the current and the new values by JSON pointer.
+    - `effects`: what happens after the change, as sentences.
+    - `starts_over`: the task, or some of its streams, would be collected again from the beginning.
+    """
+
+    revision: int
+    changes: dict[str, tuple[Any, Any]]
+    effects: list[str]
+    warnings: list[str]
+    starts_over: bool
+
+
 class FailureGroup(msgspec.Struct, kw_only=True):
     """The `tasks` (names by id) that failed for one `cause`. Where their errors differ, the cause has "…"."""
 
@@ -375,7 +415,10 @@ class FailureSummary(msgspec.Struct, kw_only=True):
 
 
 class DeadLetterItem(msgspec.Struct, kw_only=True):
-    """A record that was rejected. Edit `record` and replay it with `retry`."""
+    """A record that was rejected. Edit `record` and replay it with `retry`.
+
+    `column` is the field of the record that `reason` names, if it names one. `cause` is the id of its group.
+    """
 
     version: int
     id: str
@@ -390,6 +433,23 @@ class DeadLetterItem(msgspec.Struct, kw_only=True):
     attempts: int
     at: str
     record: Any
+    column: str | None = None
+    cause: str = ""
+
+
+class DeadLetterGroup(msgspec.Struct, kw_only=True):
+    """The dead letters of one stream and column that were rejected for one `cause`. `reason` is that of the first."""
+
+    cause: str
+    stream: str
+    column: str | None
+    step: str
+    code: str
+    reason: str
+    count: int
+    first_at: str
+    last_at: str
+    examples: list[DeadLetterItem]
 
 
 class Coverage(msgspec.Struct, kw_only=True):
@@ -397,6 +457,8 @@ class Coverage(msgspec.Struct, kw_only=True):
 
     `wanted` is the task's range, `gaps` are its missing parts, and `overlaps` were collected more than once. All ranges
     are sorted, include their start and exclude their end.
+
+    `span` reaches over all that was collected or requested, and `missing` has the gaps in it.
     """
 
     task: str
@@ -406,6 +468,8 @@ class Coverage(msgspec.Struct, kw_only=True):
     gaps: list[list[Any]]
     overlaps: list[list[Any]]
     cursor: Any = None
+    span: list[Any] | None = None
+    missing: list[list[Any]] = []
 
 
 class TaskExplanation(msgspec.Struct, kw_only=True):

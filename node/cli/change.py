@@ -87,7 +87,7 @@ def apply_files(
     tasks = [task for label, spec in specs for task in expand_sinks(label, spec)]
     if not yes and (losses := call_mesh(endpoint, lambda client: _list_state_losses(client, tasks))):
         print("\n".join(losses))
-        ask_confirmation("forget cursor and coverage, and let the next run replace all that was collected?")
+        ask_confirmation("forget cursor and coverage, and collect everything again?")
 
     async def apply_specs(client: AsyncClient) -> list[CommandError]:
         _, refused = await send_each_spec(tasks, lambda spec: _apply_spec(client, spec))
@@ -116,6 +116,7 @@ async def _list_state_losses(client: AsyncClient, specs: Specs) -> list[str]:
             (plan,) = await client.plan_task(spec)
             if await client.would_lose_state(plan):
                 lines += [f"{plan.name}: {line}" for line in format_changes(plan.changes)]
+                lines += [f"{plan.name}: {sanitize_text(warning)}" for warning in plan.warnings]
         except ProblemError as error:
             if choose_refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
                 raise

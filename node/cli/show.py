@@ -225,12 +225,17 @@ def explain_task(
         print(format_table([{"node": n["name"], "why not": ", ".join(n["reasons"]) or None} for n in answer.nodes]))
 
 
+_CAUSE_COLUMNS = ("cause", "count", "stream", "column", "reason")
+
+
 def show_errors(
     ref: Ref,
     /,
     *,
     dead_letters: Flag = False,
+    causes: Flag = False,
     discard: Flag = False,
+    cause: str | None = None,
     yes: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
@@ -246,11 +251,18 @@ def show_errors(
     Args:
         dead_letters: Print the rejected records, one JSON object per line. Edit them and replay them with
             `collect task retry --file`.
+        causes: List the dead letters in groups, by stream, column and cause.
         discard: Delete all dead letters of the task without delivering them. This resolves their alert.
+        cause: With --discard: delete only the group with this id, which --causes shows.
         yes: Do not ask before discarding.
     """
+    if cause is not None and not discard:
+        raise UsageError("--cause needs --discard; --causes lists the groups")
     if discard:
-        _discard_letters(ref, tenant, endpoint, yes=yes)
+        _discard_letters(ref, tenant, endpoint, cause=cause, yes=yes)
+    elif causes:
+        groups = call_mesh(endpoint, lambda client: client.group_dead_letters(ref, tenant=tenant))
+        print_items(groups, lambda group: {name: getattr(group, name) for name in _CAUSE_COLUMNS}, output)
     elif dead_letters:
         # JSON lines are the default, because they can be edited and replayed.
         letters = call_mesh(endpoint, lambda client: _fetch_letters(client, ref, tenant))
@@ -263,15 +275,13 @@ def show_errors(
             print_items(entries, _build_error_row, output)
 
 
-def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> None:
+def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, cause: str | None, yes: bool) -> None:
     task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if task.dead_letters and not yes:
-        ask_confirmation(
-            f"delete the {format_count(task.dead_letters, 'dead letter')} of {ref}? "
-            "Their records will never be delivered."
-        )
-    call_mesh(endpoint, lambda client: client.discard_dead_letters(task.id))
-    print(f"dead letters discarded: {task.dead_letters:,}")
+        which = format_count(task.dead_letters, "dead letter") if cause is None else f"dead letters with cause {cause}"
+        ask_confirmation(f"delete the {which} of {ref}? Their records will never be delivered.")
+    after = call_mesh(endpoint, lambda client: client.discard_dead_letters(task.id, cause=cause))
+    print(f"dead letters discarded: {task.dead_letters - after.dead_letters:,}")
 
 
 async def _fetch_letters(client: AsyncClient, ref: str, tenant: str | None) -> list[DeadLetterItem]:

@@ -393,6 +393,8 @@ class TaskReader:
                 records=totals_to_records(known.totals),
                 error=known.error or None,
                 seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent, strict=False)},
+                started_at=format_timestamp(known.at_ms - sum(known.spent)) if known.at_ms else None,
+                updated_at=format_timestamp(known.at_ms) if known.at_ms else None,
             )
             shards.append(shard)
         return shards

@@ -188,6 +188,7 @@ class LogFollower:
         self._seen[table] += 1
         if (state := self._position.tables.get(table)) is None or self._was_delivered(table):
             return
+        state.records += 1
         for load in self._list_targets(state):
             batch = self._open.get((table, load))
             if batch is None or self._schemas[table][0] is not schema or self._is_out_of_order(batch):
@@ -396,7 +397,7 @@ class LogFollower:
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
         state.live = state.live and reload.compatible and not info.keyless
         state.load, state.ranges, state.status, state.reason = load, None, "", reload.reason
-        state.refreshes = state.refreshes or reload.refreshes
+        state.refreshes, state.records = state.refreshes or reload.refreshes, 0
         self._loads.add_load(name, state, keyless=info.keyless)
         self._unreadable.pop(name, None)
         if self._task.mirrors or has_rows:
@@ -465,7 +466,9 @@ class LogFollower:
             records = Columns(page.records.table.append_column(CHANGE, pa.repeat("read", len(page.records))))
         else:
             records = [{**record, CHANGE: "read"} for record in page.records]
-        load = self._position.tables[table].load if self._task.mirrors else ""
+        state = self._position.tables[table]
+        state.records += len(records)
+        load = state.load if self._task.mirrors else ""
         batch = self._add_batch(table, load, records, page.schema)
         batch.bytes, batch.rejected = page.bytes, page.rejected
 

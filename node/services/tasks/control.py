@@ -16,7 +16,7 @@ from msgspec import UNSET, UnsetType
 from collect_node.plugin import AppendSink, Source, ordering
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import NewTask, TaskSpec
+from collect_node.schema.spec import Bound, NewTask, StreamSpec, TaskSpec
 from collect_node.schema.tasks import TERMINAL, Task, explain_reload, is_selected
 from node.api.context import Caller, record_change
 from node.api.request import (
@@ -44,6 +44,9 @@ from node.core.scheduling.stream_state import collect_stream_states, has_separat
 from node.core.task_view import TaskReader
 from node.execution.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal
+from node.services.tasks.backfill import choose_backfill_range
+from node.services.tasks.letter_causes import explain_letters
+from node.services.tasks.read import LetterCause
 from node.services.tasks.companions import update_companions
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
@@ -82,9 +85,15 @@ STARTS_OVER_WARNING = (
     "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
     "cursor and coverage, and what it publishes replaces everything collected before (upsert keeps it)"
 )
+HISTORY_WARNING = (
+    "source, sinks or transforms have changed: all tables are loaded again; a history is never replaced, so it gets a "
+    "reload record and then all rows, and its earlier records stay as they are, even if a transform now masks a field"
+)
+OTHER_IDENTITY = "a task keeps its name and tenant; submit another task instead"
 MAX_CURSOR_BYTES = 256 << 10
 _COMMAND_KINDS = {
     "state": ("replace",),
+    "backfill": ("run",),
     "patch": ("priority", "limits", "retry-policy"),
     "retry": ("retry", "letters", "retry-policy"),
 }
@@ -118,12 +127,17 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     cursor: bytes | None = None
     # normal, unusual: see `NormalBody`
     run: str | UnsetType | None = UNSET
+    # backfill: from and to
+    bounds: tuple[Any, Any] | None = None
+    # discard: with `ids`, selects the dead letters
+    cause: str | None = None
 
 
 class ControlTask(Call[Task], name="control"):
     """Any node -> a replica: change one task. Answer: the task after the change; for delete, as it was before.
 
-    `action`: run, pause, resume, cancel, retry, delete, discard, patch, replace, state, normal or unusual.
+    `action`: run, pause, resume, cancel, retry, delete, discard, discard-some, backfill, patch, replace, state, normal
+    or unusual. Earlier versions would ignore the selection of a discard, so it is a separate action, which they refuse.
     """
 
     id: str
@@ -137,6 +151,13 @@ class StateBody(RequestBody):
     """`cursor`: a value of the incremental field, or a position of the source."""
 
     cursor: Any
+
+
+class BackfillBody(RequestBody):
+    """The values of the range's field to collect. `from` is included, and `to` is not."""
+
+    from_: Bound = msgspec.field(name="from")
+    to: Bound
 
 
 class NormalBody(RequestBody):
@@ -212,11 +233,7 @@ class TaskControls:
     async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
-        try:
-            spec = self._submits.build_checker(caller.tenant).check_task_object(task_file)
-        except InvalidSpec as error:
-            (spec,) = await self._submits.recheck_legacy_file(task_file, caller.tenant, error)
-        await self._submits.run_service_checks([spec])
+        spec = await self._submits.check_replacement(task_file, caller.tenant)
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
         reply.value.warnings += [*spec.hints, *warnings]
@@ -249,9 +266,26 @@ class TaskControls:
         return await self._apply_change(change, "state", ControlOptions())
 
     @delete("/v1/tasks/{id}/dead-letters", **_CHANGE)
-    async def discard_dead_letters(self, change: Change) -> Reply[Task]:
-        """Delete all dead letters of a task without delivering them."""
-        return await self._apply_change(change, "discard", ControlOptions())
+    async def discard_dead_letters(
+        self,
+        change: Change,
+        *,
+        cause: LetterCause = None,
+        ids: Annotated[str | None, Param("Only the dead letters with these ids, separated by commas.")] = None,
+    ) -> Reply[Task]:
+        """Delete dead letters of a task without delivering them. By default all of them."""
+        if change.request.query.keys().isdisjoint(("cause", "ids")):
+            return await self._apply_change(change, "discard", ControlOptions())
+        options = ControlOptions(cause=cause, ids=ids.split(",") if ids else None)
+        return await self._apply_change(change, "discard-some", options)
+
+    @post("/v1/tasks/{id}/backfill", **_CHANGE)
+    async def backfill_task(self, change: Change, body: BackfillBody) -> Reply[Task]:
+        """Start a run that collects what is missing between two values. The task must have `mode = "range"`.
+
+        The task's range becomes this interval, together with the collected parts that it touches.
+        """
+        return await self._apply_change(change, "backfill", ControlOptions(bounds=(body.from_, body.to)))
 
     @post("/v1/tasks/{id}/normal", **_CHANGE)
     async def mark_normal(self, change: Change, body: NormalBody) -> Reply[Task]:
@@ -336,23 +370,23 @@ class TaskChanger:
         if any(isinstance(command, ReplayLetters) for command in commands):
             _check_replay(reader, self._registry)
         facts = store.build_facts(reader.id, commands, call.key)
-        if call.action == "discard":
-            ids = merge.collect_letter_ids(reader.facts)
+        if call.action in ("discard", "discard-some"):
+            ids = _choose_discarded_letters(reader, call)
             facts = user_facts.build_erase_facts(
                 reader.id, reader.facts, ids, writer=store.core.writer, key=uuid.uuid4().hex
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
-        if call.action in ("replace", "resume", "delete") and not is_companion(reader.effective.spec):
+        if call.action in ("replace", "backfill", "resume", "delete") and not is_companion(reader.effective.spec):
             await update_companions(store, call.id, call.key)
         if call.action == "delete":
             return before
         task = describe_changed_task(TaskReader(store.core, reader.id, read_wall_ms()), run_key)
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
-                task.warnings.append(STARTS_OVER_WARNING)
+                task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))
             elif before.run is not None:
-                task.warnings += _list_stream_warnings(before.spec, task.spec)
+                task.warnings += list_stream_warnings(reader.effective.spec, decode_spec(call.arguments.spec), self._registry)
             task.warnings += credentials.list_credential_warnings(decode_spec(call.arguments.spec))
         return task
 
@@ -361,10 +395,10 @@ class TaskChanger:
         options, state = call.arguments, reader.get_state()[0]
         commands: list[Command]
         match call.action:
-            case "discard":
+            case action if action in ("discard", "discard-some") or (action, state) == ("cancel", "cancelled"):
                 commands = []
-            case "cancel" if state == "cancelled":
-                commands = []
+            case "backfill":
+                commands = _start_backfill(reader, options, run_key)
             case "pause" | "cancel" if state in TERMINAL:
                 raise build_refusal(409, "over", f"the task is {state}; there is nothing to {call.action}")
             case "resume" if state in TERMINAL and not reader.desired.paused:
@@ -423,17 +457,38 @@ def _restart_capture(reader: TaskReader, start: StartRun) -> list[Command]:
     return []
 
 
-def _list_stream_warnings(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def _keeps_history(spec: TaskSpec, registry: Registry) -> bool:
+    """Check whether the task captures changes, and every sink gets them as a history."""
+    captures_changes = (registry.find_source(spec.source["plugin"]) or Source).captures_changes
+    return captures_changes and all(table.get("mode") != "upsert" for table in choose_change_modes(spec, registry).sink)
+
+
+def explain_start_over(spec: TaskSpec, registry: Registry) -> str:
+    """Say what happens to the sinks when a task starts over with this spec."""
+    return HISTORY_WARNING if _keeps_history(spec, registry) else STARTS_OVER_WARNING
+
+
+def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) -> list[str]:
     """Warn of each table in `[streams]` that has changed in more than `skip`."""
-    old, new = (
-        {name: {key: value for key, value in table.items() if key != "skip"} for name, table in tables.items()}
-        for tables in (before.get("streams") or {}, after.get("streams") or {})
-    )
+
+    def get_rule(spec: TaskSpec, name: str) -> StreamSpec:
+        return msgspec.structs.replace(spec.streams.get(name, StreamSpec()), skip=None)
+
+    effect = "adds its rows to the history" if _keeps_history(after, registry) else "replaces its copy"
     return [
-        f"the settings of stream {name!r} have changed: the next run collects it again, and replaces its copy"
-        for name in sorted({*old, *new})
-        if old.get(name, {}) != new.get(name, {})
+        f"the settings of stream {name!r} have changed: the next run collects it again, and {effect}"
+        for name in sorted({*before.streams, *after.streams})
+        if get_rule(before, name) != get_rule(after, name)
     ]
+
+
+def _start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
+    if (state := reader.get_state()[0]) in ("running", "pending"):
+        raise build_refusal(409, "running", f"the task is {state}; backfill it when this run has ended")
+    assert options.bounds is not None
+    spec = msgspec.structs.replace(reader.effective.current, range=choose_backfill_range(reader, *options.bounds))
+    replace = ReplaceSpec(msgspec.json.encode(spec, order="deterministic"))
+    return [replace] * (spec != reader.effective.current) + [StartRun(name_run("run", reader, run_key))]
 
 
 def _start_run(
@@ -507,9 +562,11 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
     listed = reader.list_dead_letters()
     if options.letters:
-        ids = {letter.id for letter in listed}
+        records = {letter.id: letter.record for letter in listed}
         letters = [
-            {"id": item["id"], "record": item.get("record")} for item in options.letters if item.get("id") in ids
+            {"id": item["id"], "record": _correct_record(records[item["id"]], item)}
+            for item in options.letters
+            if item.get("id") in records
         ]
     else:
         codes, ids = set(options.codes or ()), set(options.ids or ())
@@ -527,6 +584,28 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     return letters
 
 
+def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
+    """Return the record to replay: the given one, or the stored one with the fields of `set`."""
+    record, fields = correction.get("record", stored), correction.get("set")
+    if fields is None:
+        return record
+    if not (isinstance(record, dict) and isinstance(fields, dict)):
+        remedy = "send the whole corrected `record` instead"
+        raise build_refusal(422, "letter", f"`set` and the record of {correction['id']} must be objects; {remedy}")
+    return record | fields
+
+
+def _choose_discarded_letters(reader: TaskReader, call: ControlTask) -> set[str]:
+    """Return the ids of the dead letters to delete. Raises Refused if a selection matches none."""
+    if call.action == "discard":
+        return merge.collect_letter_ids(reader.facts)
+    cause, ids = call.arguments.cause, set(call.arguments.ids or ())
+    letters = explain_letters(letter for letter in reader.list_dead_letters() if letter.id in ids or (cause and not ids))
+    if not (chosen := {letter.id for letter in letters if letter.cause == cause or not cause}):
+        raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
+    return chosen
+
+
 def _patch_spec(options: ControlOptions) -> Iterator[Command]:
     if options.limits is not UNSET:
         yield ChangeLimits(options.limits)
@@ -539,7 +618,7 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
 def _replace_spec(reader: TaskReader, canonical: bytes, run_key: str, registry: Registry) -> list[Command]:
     spec, before = decode_spec(canonical), reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
-        raise build_refusal(409, "identity", "a task keeps its name and tenant; submit another task instead")
+        raise build_refusal(409, "identity", OTHER_IDENTITY)
     if spec == reader.effective.current:
         return []
     starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)

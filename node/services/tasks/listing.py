@@ -33,6 +33,7 @@ from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimi
 from node.spec.companions import is_companion_name
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
+from state import merge
 from state.entries import TaskGroup
 from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
@@ -78,6 +79,7 @@ class TaskSelector(NamedTuple):
     tenant: str | None = None
     name: str | None = None
     last_run: str | None = None
+    dead_letters: bool = False
 
 
 def _read_task_filter(
@@ -87,6 +89,7 @@ def _read_task_filter(
     state: _States = "",
     name: str | None = None,
     last_run: _RunEnd = None,
+    dead_letters: bool = False,
 ) -> TaskSelector:
     """Read the filter from the query.
 
@@ -96,6 +99,7 @@ def _read_task_filter(
         state: Task states, separated by commas.
         name: The task name. `*` matches any text, as in `feed-*`. The name of a task with `sinks` finds all its tasks.
         last_run: How the last run has ended, as in `failed`. This finds scheduled tasks too.
+        dead_letters: Only tasks that have dead letters.
 
     """
     states = tuple(word for text in request.query.getall("state", [state]) for word in text.split(",") if word)
@@ -103,7 +107,7 @@ def _read_task_filter(
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     if name and len(name) > MAX_NAME_PATTERN:
         raise build_parameter_error("name", f"is longer than {MAX_NAME_PATTERN} characters")
-    return TaskSelector(states, tenant, name, last_run)
+    return TaskSelector(states, tenant, name, last_run, dead_letters)
 
 
 QueryFilter = Annotated[TaskSelector, From(_read_task_filter)]
@@ -255,7 +259,7 @@ class SlotSearch:
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[Task | None]:
         """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
-        states, tenant, name, last_run = frozenset(search.state), search.tenant, search.name, search.last_run
+        states, tenant, name = frozenset(search.state), search.tenant, search.name
         for slot in sorted(search.slots):
             if slot < after[0]:
                 continue
@@ -276,7 +280,7 @@ class SlotSearch:
                 if row is not None and (archived := self.compactor.read_archived(slot, batch)) is not None:
                     ledger = archived
                 if batch in ledger.batches:
-                    yield from self._iter_batch_tasks(ledger, batch, states, after, last_run)
+                    yield from self._iter_batch_tasks(ledger, batch, search, after)
 
     def _list_batches(self, slot: int) -> list[tuple[str, ArchiveRow | None]]:
         """List the slot's batches by name. An archived batch comes with the outline of its row."""
@@ -290,10 +294,13 @@ class SlotSearch:
         return sorted(batches.items())
 
     def _iter_batch_tasks(
-        self, ledger: Ledger, batch: str, states: frozenset[str], after: tuple[int, str, int], last_run: str | None
+        self, ledger: Ledger, batch: str, search: TaskSearch[Any], after: tuple[int, str, int]
     ) -> Iterable[Task | None]:
         slot, entry = ledger.slot, ledger.batches[batch]
+        states, last_run = frozenset(search.state), search.last_run
         candidates = self._select_candidate_tasks(slot, batch, entry, states)
+        if search.dead_letters:
+            candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
         for index in candidates:

@@ -21,7 +21,7 @@ from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.tasks.control import STARTS_OVER_WARNING, should_start_over
+from node.services.tasks.control import explain_start_over, should_start_over
 from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
@@ -122,7 +122,7 @@ class TaskPreviews:
         if strip_range(before, legacy=existing.legacy) != strip_range(spec, legacy=existing.legacy):
             plan.does = "refuse"
             if should_start_over(before, spec, self._host.registry, legacy=existing.legacy):
-                plan.warnings.append(STARTS_OVER_WARNING)
+                plan.warnings.append(explain_start_over(spec, self._host.registry))
                 plan.anew = True
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"

@@ -1,5 +1,6 @@
 """Reads one task: its state, runs, shards, errors and dead letters, and why it does not progress."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Annotated
 
@@ -12,6 +13,7 @@ from collect_node.schema.tasks import (
     NO_NODE,
     TERMINAL,
     Coverage,
+    DeadLetterGroup,
     DeadLetterPage,
     ErrorEntry,
     LogEntry,
@@ -41,6 +43,8 @@ from node.error_summary import describe_dead_letters, summarize_errors
 from node.execution.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
+from node.services.tasks.backfill import describe_coverage
+from node.services.tasks.letter_causes import explain_letters, group_letters
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots
@@ -48,6 +52,7 @@ from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import build_timeline, merge_logs
 
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
+LetterCause = Annotated[str | None, Param("Only the dead letters with this `cause`.")]
 
 
 class TaskCall(Call[R]):
@@ -85,6 +90,11 @@ class ReadErrors(TaskCall[list[ErrorEntry]], name="errors"):
 class ReadDeadLetters(TaskCall[DeadLetterPage], name="letters"):
     after: str | None
     limit: int
+    cause: str | None = None
+
+
+class ReadLetterGroups(TaskCall[list[DeadLetterGroup]], name="letter-groups"):
+    pass
 
 
 class ShardPage(msgspec.Struct):
@@ -209,20 +219,25 @@ class TaskReads:
 
     @get("/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_dead_letters(
-        self, request: web.Request, task: PathTask, limit: PageSize | None = None, cursor: PageCursor = None
+        self, request: web.Request, task: PathTask, *, limit: PageSize | None = None, cursor: PageCursor = None, cause: LetterCause = None
     ) -> web.StreamResponse:
         """List one page of the records that were set aside. As NDJSON without a limit, list all from the cursor on."""
         if wants_ndjson(request) and limit is None:
-            return await respond_stream(request, self._stream_letters(task, cursor), NDJSON)
-        page = await self._fetch_letters(task, cursor, limit or MAX_LIMIT)
+            return await respond_stream(request, self._stream_letters(task, cursor, cause), NDJSON)
+        page = await self._fetch_letters(task, cursor, limit or MAX_LIMIT, cause)
         return respond_list(request, page.items) if wants_ndjson(request) else respond_json(page)
 
-    async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int) -> DeadLetterPage:
-        return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit))
+    @get("/v1/tasks/{id}/dead-letters/causes", **READ_TASK)
+    async def read_dead_letter_causes(self, task: PathTask) -> list[DeadLetterGroup]:
+        """Group the dead letters of a task by stream, column and cause. Lists the 200 largest groups."""
+        return await self._replicas.read_about(task, ReadLetterGroups)
 
-    async def _stream_letters(self, task: TaskRef, cursor: str | None) -> AsyncIterator[bytes]:
+    async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int, cause: str | None) -> DeadLetterPage:
+        return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit, cause))
+
+    async def _stream_letters(self, task: TaskRef, cursor: str | None, cause: str | None) -> AsyncIterator[bytes]:
         while True:
-            page = await self._fetch_letters(task, cursor, MAX_LIMIT)
+            page = await self._fetch_letters(task, cursor, MAX_LIMIT, cause)
             yield ENCODER.encode_lines(page.items)
             if (cursor := page.next) is None:
                 return
@@ -287,7 +302,7 @@ class TaskReads:
 
     @handles
     async def _answer_coverage(self, call: ReadCoverage) -> Coverage:
-        return self._store.open_task(call.id).compute_coverage()
+        return describe_coverage(self._store.open_task(call.id))
 
     @handles
     async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
@@ -301,8 +316,15 @@ class TaskReads:
     async def _answer_dead_letters(self, call: ReadDeadLetters) -> DeadLetterPage:
         letters = self._store.open_task(call.id).list_dead_letters()
         remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
-        page = remaining[: call.limit]
+        if call.cause:
+            remaining = [letter for letter in await asyncio.to_thread(explain_letters, remaining) if letter.cause == call.cause]
+        page = explain_letters(remaining[: call.limit])
         return DeadLetterPage(items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None)
+
+    @handles
+    async def _answer_letter_groups(self, call: ReadLetterGroups) -> list[DeadLetterGroup]:
+        letters = self._store.open_task(call.id).list_dead_letters()
+        return group_letters(await asyncio.to_thread(explain_letters, letters))
 
     @handles
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:

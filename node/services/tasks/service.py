@@ -22,6 +22,8 @@ from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
+from node.services.tasks.streams import TaskStreams
+from node.services.tasks.editing import TaskEdits
 from node.services.tasks.submit import TaskCreator, TaskSubmits
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
@@ -59,6 +61,8 @@ class TaskService(Service):
             TaskTexts(),
             TaskControls(replicas, self.submits, self.lists, releases),
             releases,
+            TaskEdits(replicas, self.submits, host.registry),
+            TaskStreams(replicas, store),
             TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),

@@ -171,6 +171,15 @@ class TaskSubmits:
         except InvalidSpec as error:
             return await self.recheck_legacy_file(task_file, own_tenant, error)
 
+    async def check_replacement(self, task_file: Any, own_tenant: str | None) -> CheckedSpec:
+        """Check the spec that is to replace that of an existing task. Raises Refused."""
+        try:
+            spec = self.build_checker(own_tenant).check_task_object(task_file)
+        except InvalidSpec as error:
+            (spec,) = await self.recheck_legacy_file(task_file, own_tenant, error)
+        await self.run_service_checks([spec])
+        return spec
+
     async def recheck_legacy_file(
         self, task_file: Any, own_tenant: str | None, error: InvalidSpec
     ) -> list[CheckedSpec]:

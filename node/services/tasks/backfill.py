@@ -1,0 +1,66 @@
+"""Finds the gaps between all ranges that a task was given, and the range with which it collects some of them."""
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import ordering
+from collect_node.schema.spec import RangeSpec
+from collect_node.schema.tasks import Coverage
+from node.core.task_view import TaskReader
+from node.problems import build_refusal
+from node.spec.effective import decode_spec
+from state.commands import ReplaceSpec, decode_command
+from state.coverage import find_gaps, merge_ranges
+
+
+def describe_coverage(reader: TaskReader) -> Coverage:
+    """Return the coverage of a task, with its `span` and what is `missing` in it."""
+    coverage = reader.compute_coverage()
+    if coverage.wanted is None:
+        return coverage
+    domain = ordering.get_domain(coverage.wanted[0])
+    ranges = [coverage.wanted, *coverage.covered, *_list_earlier_ranges(reader)]
+    bounds = [bound for part in ranges for bound in part if ordering.get_domain(bound) == domain]
+    low, *_, high = sorted(bounds, key=lambda bound: ordering.to_sort_key(bound) or ())
+    covered = [(start, end) for start, end in coverage.covered]
+    coverage.span = [low, high]
+    coverage.missing = [list(gap) for gap in find_gaps([(low, high)], covered, ordering.to_sort_key)]
+    return coverage
+
+
+def _list_earlier_ranges(reader: TaskReader) -> Iterator[list[Any]]:
+    """Yield the ranges that the task has had since it last started over, or since a user last edited its range."""
+    sections = [decode_spec(reader.raw_spec).range]
+    for fact in sorted(reader.facts.commands, key=lambda fact: (fact.revision, fact.at_ms)):
+        if fact.kind == ReplaceSpec.kind and isinstance(command := decode_command(fact), ReplaceSpec):
+            section = decode_spec(command.spec).range
+            if command.generation or (command.edited and section != sections[-1]):
+                sections.clear()
+            sections.append(section)
+    return ([section.from_, section.to] for section in sections if section is not None)
+
+
+def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
+    """Return the widest range whose gaps all lie between `low` and `high`. Raises Refused.
+
+    It includes the collected parts on both sides, so that later runs still find records that arrive late in them.
+    """
+    if (section := reader.effective.spec.range) is None:
+        raise build_refusal(409, "no-range", 'only a task with mode = "range" can be backfilled')
+    try:
+        start, end = ordering.parse_bounds(low, high)
+        if start[0] != ordering.get_domain(section.from_):
+            raise ValueError(f"from is {low!r:.100}, but values of {section.field} are like {section.from_!r}")  # noqa: TRY301
+        ordering.split_range(low, high, section.step)
+    except ValueError as error:
+        raise build_refusal(422, "range", str(error)) from None
+    chosen = ordering.from_sort_key(start), ordering.from_sort_key(end)
+    covered = [(part[0], part[1]) for part in reader.compute_coverage().covered]
+    if start == end or not find_gaps([chosen], covered, ordering.to_sort_key):
+        raise build_refusal(409, "collected", f"nothing is missing from {chosen[0]} to {chosen[1]}")
+    joined = merge_ranges([chosen, *covered], ordering.to_sort_key)
+    from_, to = next(part for part in joined if not find_gaps([chosen], [part], ordering.to_sort_key))
+    return msgspec.structs.replace(section, from_=from_, to=to)

@@ -1,0 +1,77 @@
+"""Says what replacing the spec of a task would do, without changing the task."""
+
+from collections.abc import Iterator
+
+import msgspec
+from aiohttp import web
+
+from collect_node.plugin import Source
+from collect_node.schema.spec import NewTask, TaskSpec
+from collect_node.schema.tasks import TERMINAL, EditPlan, Task
+from node.api.context import Caller
+from node.api.request import decode_task, read_body
+from node.api.response import JSON, TOML
+from node.api.route import post
+from node.problems import build_refusal
+from node.services.tasks.control import OTHER_IDENTITY, explain_start_over, list_stream_warnings, should_start_over
+from node.services.tasks.replicas import PathTask, ReadTask, Replicas
+from node.services.tasks.submit import TaskSubmits
+from node.spec.credentials import list_credential_warnings
+from node.spec.effective import decode_spec
+from node.spec.problems import diff_specs
+from plugins.registry import Registry
+
+
+class TaskEdits:
+    tag = "control"
+
+    def __init__(self, replicas: Replicas, submits: TaskSubmits, registry: Registry) -> None:
+        self._replicas, self._submits, self._registry = replicas, submits, registry
+
+    @post(
+        "/v1/tasks/{id}/plan", role="operator", scope="tenant", body=NewTask, media=(JSON, TOML),
+        problems=(404, 409, 422, 503),
+    )  # fmt: skip
+    async def plan_edit(self, request: web.Request, task: PathTask, caller: Caller) -> EditPlan:
+        """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
+        current = await self._replicas.read_about(task, ReadTask)
+        checked = await self._submits.check_replacement(decode_task(request, await read_body(request)), caller.tenant)
+        before, after = msgspec.convert(current.spec, TaskSpec), decode_spec(checked.data)
+        if (after.name, after.tenant) != (current.name, current.tenant):
+            raise build_refusal(409, "identity", OTHER_IDENTITY)
+        async with self._submits.upstream.check_dependencies([checked]) as upstream_warnings:
+            warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
+        changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
+        reloads = self._list_reloads(current, before, after)
+        effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]
+        effects += self._describe_timing(current, before, after)
+        return EditPlan(
+            revision=current.revision,
+            changes=changes,
+            effects=effects if changes else [],
+            warnings=warnings,
+            starts_over=bool(reloads),
+        )
+
+    def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:
+        if task.run is None:
+            return []
+        if should_start_over(before, after, self._registry, legacy=task.legacy):
+            return [explain_start_over(after, self._registry)]
+        return list_stream_warnings(before, after, self._registry)
+
+    def _describe_timing(self, task: Task, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
+        """Say when the change takes effect."""
+        captures_changes = (self._registry.find_source(before.source["plugin"]) or Source).captures_changes
+        if task.state == "paused":
+            yield "the task is paused, and stays so until you resume it"
+        elif task.state == "running" and captures_changes:
+            yield "a new run begins at once, with the new definition"
+        elif task.state == "running":
+            yield "the run in progress continues with the old definition; the change applies from the next run"
+        elif task.state == "cancelled" or (task.state in TERMINAL and not (after.schedule or after.after)):
+            yield "the task does not run by itself; the change applies when you run it again"
+        else:
+            yield "the change applies from the next run"
+        if before.schedule and not after.schedule:
+            yield "the task no longer runs on a schedule"

@@ -1,0 +1,154 @@
+"""Describes each stream of a task over all runs that are kept: its freshness, its rows and its schema."""
+
+import contextlib
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+
+from collect_node.plugin import Schema
+from collect_node.plugin.changes import ChangePosition
+from collect_node.schema.tasks import LogEntry, Run, StreamDetail, StreamStatus, Task
+from node.api.route import get
+from node.calls import handles
+from node.core.change_view import find_change_position
+from node.core.shard_view import ShardReader
+from node.core.stream_view import describe_with_streams
+from node.core.task_view import TaskReader, format_timestamp
+from node.services.tasks.read import TaskCall
+from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
+from node.services.tasks.store import TaskStore
+from state import merge
+from state.facts import Totals, make_publish_key, split_shard_key
+
+
+class ReadStreams(TaskCall[list[StreamDetail]], name="streams"):
+    pass
+
+
+class StreamRun(NamedTuple):
+    """What one run did with one stream. `load` is equal for a run and its retries."""
+
+    run: Run
+    load: str
+    generation: int
+    is_published: bool
+    written: int
+    schema_changes: list[str]
+
+
+class TaskStreams:
+    tag = "tasks"
+
+    def __init__(self, replicas: Replicas, store: TaskStore) -> None:
+        self._replicas, self._store = replicas, store
+
+    @get("/v1/tasks/{id}/streams", **READ_TASK)
+    async def read_streams(self, task: PathTask) -> list[StreamDetail]:
+        """List the streams of a task with their freshness, rows and schema changes. Empty before the first run."""
+        return await self._replicas.read_about(task, ReadStreams)
+
+    @handles
+    async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
+        reader = self._store.open_task(call.id)
+        task = describe_with_streams(reader)
+        if position := find_change_position(reader.live_task):
+            return list(_describe_tables(reader, task, position))
+        history = defaultdict[str, list[StreamRun]](list)
+        for run in reader.list_runs():
+            for name, stream_run in _split_run(reader, run):
+                history[name].append(stream_run)
+        return [_describe_stream(reader, status, history[status.name]) for status in _list_statuses(reader, task)]
+
+
+def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
+    """Return the streams of the task. If its plans name none, the whole task is one stream."""
+    if task.streams or task.run is None:
+        return task.streams
+    section = reader.effective.spec.incremental
+    status = StreamStatus(
+        name="", state=task.run.state, mode=task.mode, records=task.run.records, bytes=task.run.bytes,
+        error=task.run.error, cursor_field=section and section.field, dead_letters=task.dead_letters,
+    )  # fmt: skip
+    status.cursor = reader.compute_coverage().cursor
+    return [status]
+
+
+def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
+    facts = reader.facts.runs.get(run.id)
+    fact, plan = facts and merge.pick_run_fact(facts.facts), facts and merge.pick_plan(facts)
+    load = (fact and fact.origin) or run.id
+    if not (facts and plan and any(stream.name for stream in plan.streams)):
+        is_published = fact.published if fact else run.state == "succeeded"
+        yield "", StreamRun(run, load, fact.generation if fact else 0, is_published, run.records.written, run.schema_changes)
+        return
+    totals = defaultdict[str, Totals](Totals)
+    for key, shard in facts.ended.items():
+        name = split_shard_key(key)[0]
+        totals[name] = totals[name].add(shard.totals)
+    for stream in plan.streams:
+        publish, total = facts.ended.get(make_publish_key(stream.name)), totals[stream.name]
+        is_published = publish is not None and publish.state == "succeeded"
+        yield stream.name, StreamRun(run, load, stream.generation, is_published, total.written, [*total.schema_changes])
+
+
+def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[StreamRun]) -> StreamDetail:
+    detail = StreamDetail(**msgspec.structs.asdict(status), columns=_find_columns(reader, status.name))
+    detail.dead_letters = status.dead_letters if status.name else len(merge.collect_letter_ids(reader.facts))
+    changes = {(at.load, text): at.run for at in reversed(runs) for text in at.schema_changes}
+    detail.schema_changes = [LogEntry(run.started_at or "", text) for (_, text), run in changes.items()]
+    published = [at for at in runs if at.is_published]
+    loads = [at for at in published if at.run.id not in reader.live_task.replay_runs]
+    if not loads:
+        return detail
+    last = next(at for at in loads if at.load == loads[-1].load)  # a retry keeps what the first attempt has read
+    first = last if status.mode == "full" else next(at for at in loads if at.generation == last.generation)
+    detail.rows = sum({at.load: at.written for at in published if at.run.id >= first.run.id}.values())
+    detail.rows_since, detail.copied_at = first.run.started_at, last.run.started_at
+    return detail
+
+
+def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
+    """Return the fields of the source as the latest plan has them, or else as the latest run has sampled them."""
+    for _, facts in sorted(reader.facts.runs.items(), reverse=True):
+        if plan := merge.pick_plan(facts):
+            text = next((stream.schema for stream in plan.streams if stream.name == name), "")
+            stored: Any = msgspec.json.decode(text) if text else plan.schema
+            with contextlib.suppress(msgspec.ValidationError):
+                return {field.name: str(field.type) for field in msgspec.convert(stored, Schema).fields}
+        profiles = fact.streams if (fact := merge.pick_run_fact(facts.facts)) else {}
+        fields = [field for at, profile in profiles.items() if name in ("", at) for field in profile.fields or ()]
+        if fields:
+            return dict.fromkeys(fields)
+    return {}
+
+
+def _describe_tables(reader: TaskReader, task: Task, position: ChangePosition) -> Iterator[StreamDetail]:
+    """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
+    assert task.changes is not None
+    changes = [
+        LogEntry(run.started_at or "", text) for run in reversed(reader.list_runs()) for text in run.schema_changes
+    ]
+    state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
+    following = "streaming" if task.state == "running" else state_of_task
+    for name, table in sorted(position.tables.items()):
+        state, is_named = table.status or ("loading" if table.load else following), _compile_name(name).search
+        is_current = table.live and not table.status
+        yield StreamDetail(
+            name=name,
+            state=state,
+            mode="changes",
+            error=table.reason if table.status else None,
+            warnings=[table.reason] if table.reason and not table.status else [],
+            dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,
+            rows=table.records,
+            lag_s=task.changes.lag_s if is_current else None,
+            copied_at=format_timestamp(int(1000 * (position.at - position.lag))) if is_current else None,
+            schema_changes=[change for change in changes if len(position.tables) == 1 or is_named(change.text)],
+        )
+
+
+def _compile_name(name: str) -> re.Pattern[str]:
+    return re.compile(rf"\btable \S*?{re.escape(name)}\b")
