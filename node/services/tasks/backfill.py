@@ -1,6 +1,5 @@
 """Finds the gaps between all ranges that a task was given, and the range with which it collects some of them."""
 
-import contextlib
 from collections.abc import Iterator
 from typing import Any
 

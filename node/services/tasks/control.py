@@ -45,10 +45,10 @@ from node.core.task_view import TaskReader
 from node.execution.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.backfill import choose_backfill_range
-from node.services.tasks.letter_causes import explain_letters
-from node.services.tasks.read import LetterCause
 from node.services.tasks.companions import update_companions
+from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
+from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.submit import TaskSubmits
@@ -58,7 +58,6 @@ from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
 from node.spec.model import RequestBody
-from node.spec.problems import InvalidSpec
 from node.spec.streams import get_stream_label, matches_stream
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
@@ -386,7 +385,9 @@ class TaskChanger:
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
                 task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))
             elif before.run is not None:
-                task.warnings += list_stream_warnings(reader.effective.spec, decode_spec(call.arguments.spec), self._registry)
+                task.warnings += list_stream_warnings(
+                    reader.effective.spec, decode_spec(call.arguments.spec), self._registry
+                )
             task.warnings += credentials.list_credential_warnings(decode_spec(call.arguments.spec))
         return task
 
@@ -600,7 +601,9 @@ def _choose_discarded_letters(reader: TaskReader, call: ControlTask) -> set[str]
     if call.action == "discard":
         return merge.collect_letter_ids(reader.facts)
     cause, ids = call.arguments.cause, set(call.arguments.ids or ())
-    letters = explain_letters(letter for letter in reader.list_dead_letters() if letter.id in ids or (cause and not ids))
+    letters = explain_letters(
+        letter for letter in reader.list_dead_letters() if letter.id in ids or (cause and not ids)
+    )
     if not (chosen := {letter.id for letter in letters if letter.cause == cause or not cause}):
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
     return chosen

@@ -219,7 +219,13 @@ class TaskReads:
 
     @get("/v1/tasks/{id}/dead-letters", answers={200: DeadLetterPage}, answer_media=(JSON, NDJSON), **READ_TASK)
     async def read_dead_letters(
-        self, request: web.Request, task: PathTask, *, limit: PageSize | None = None, cursor: PageCursor = None, cause: LetterCause = None
+        self,
+        request: web.Request,
+        task: PathTask,
+        *,
+        limit: PageSize | None = None,
+        cursor: PageCursor = None,
+        cause: LetterCause = None,
     ) -> web.StreamResponse:
         """List one page of the records that were set aside. As NDJSON without a limit, list all from the cursor on."""
         if wants_ndjson(request) and limit is None:
@@ -317,7 +323,9 @@ class TaskReads:
         letters = self._store.open_task(call.id).list_dead_letters()
         remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
         if call.cause:
-            remaining = [letter for letter in await asyncio.to_thread(explain_letters, remaining) if letter.cause == call.cause]
+            remaining = [
+                letter for letter in await asyncio.to_thread(explain_letters, remaining) if letter.cause == call.cause
+            ]
         page = explain_letters(remaining[: call.limit])
         return DeadLetterPage(items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None)
 

@@ -14,6 +14,7 @@ from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.control import TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
+from node.services.tasks.editing import TaskEdits
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
@@ -23,7 +24,6 @@ from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import TaskStreams
-from node.services.tasks.editing import TaskEdits
 from node.services.tasks.submit import TaskCreator, TaskSubmits
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer

@@ -14,7 +14,6 @@ from collect_node.schema.tasks import LogEntry, Run, StreamDetail, StreamStatus,
 from node.api.route import get
 from node.calls import handles
 from node.core.change_view import find_change_position
-from node.core.shard_view import ShardReader
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
 from node.services.tasks.read import TaskCall
@@ -82,7 +81,10 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
     load = (fact and fact.origin) or run.id
     if not (facts and plan and any(stream.name for stream in plan.streams)):
         is_published = fact.published if fact else run.state == "succeeded"
-        yield "", StreamRun(run, load, fact.generation if fact else 0, is_published, run.records.written, run.schema_changes)
+        yield (
+            "",
+            StreamRun(run, load, fact.generation if fact else 0, is_published, run.records.written, run.schema_changes),
+        )
         return
     totals = defaultdict[str, Totals](Totals)
     for key, shard in facts.ended.items():

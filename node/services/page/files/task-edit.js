@@ -1,0 +1,194 @@
+// Edits a task, by form or as TOML, and shows what the change will do before it is applied.
+
+import { say } from './act.js';
+import { Problem, ask, get, post, taskPath } from './api.js';
+import { h } from './dom.js';
+import { drawFields, drawProblem, formatLabel, formatTask, markProblems } from './form.js';
+import { storeSecrets } from './secrets.js';
+import { card, table } from './show.js';
+import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
+
+const TOML = 'application/toml';
+const text = (description, example) => ({ type: 'string', description, examples: [example] });
+const whole = (description, example) => ({ type: 'integer', description, examples: [example] });
+const SCHEDULE_OPTIONS = {
+  schedule: text('`every 15m`, or cron such as `0 6 * * *`. Leave it empty to run only on request.', 'every 1h'),
+  timezone: text('The time zone of a cron schedule. By default UTC.', 'Europe/Berlin'),
+  priority: whole('From 0 to 9. Tasks with a higher number go first. By default 5.', 7),
+};
+const LIMIT_OPTIONS = {
+  rate: { ...text('Rows a second on all nodes together. By default unlimited.', '500/s'), type: ['string', 'number'] },
+  concurrency: whole('Shards that run at once. By default all of them.', 4),
+};
+const RANGE_OPTIONS = {
+  from: text('The first value to collect.', '2024-01-01'),
+  to: text('The end of the range. This value is not included.', '2025-01-01'),
+};
+
+let editor = null; // it holds what was typed, so refreshes of the page must not replace it
+
+addEventListener('hashchange', () => { editor = null; });
+
+/** Show the editor of a task. The same element is returned until the user leaves it. */
+export function renderEditor(task, mesh) {
+  if (editor?.id !== task.id) editor = { id: task.id, element: createEditor(task, mesh) };
+  return editor.element;
+}
+
+async function createEditor(task, mesh) {
+  const [{ task: draft }, plugins] = await Promise.all([formatTask(task.spec), get('/v1/plugins')]).catch((error) => {
+    editor = null;
+    throw error;
+  });
+  const session = { task, mesh, plugins, draft, textarea: null, body: h('div.stack'), review: h('div.stack') };
+  const onsubmit = (event) => {
+    event.preventDefault();
+    runStep(session, reviewChange);
+  };
+  session.switcher = h('div.chips');
+  session.form = h('form', { onsubmit, oninput: () => resetReview(session) }, session.body, session.review);
+  showForm(session);
+  const title = h('div', null, h('h1', null, `Edit ${task.name ?? task.id}`));
+  return h('div', { 'data-key': `edit ${task.id} ${performance.now()}` },
+    h('p.quiet', null, h('a', { href: taskAddress(task) }, '← Back to the task')),
+    h('div.title', null, title, session.switcher),
+    session.form);
+}
+
+/** Run a step, and show a refusal of the API beside the fields. */
+async function runStep(session, step) {
+  try {
+    markProblems(session.form, null);
+    await step(session);
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    resetReview(session);
+    session.review.prepend(drawProblem(error, 'The task was not changed.'));
+    markProblems(session.form, error);
+  }
+}
+
+function resetReview(session) {
+  if (session.review.children.length === 1 && session.review.firstChild.matches('.actions')) return;
+  session.review.replaceChildren(h('div.actions', null,
+    h('button.primary', null, 'Review the change'),
+    h('a.button', { href: taskAddress(session.task) }, 'Leave without saving')));
+}
+
+function showContent(session, ...content) {
+  const renderChoice = (label, isChosen, step) => h('button.chip', {
+    'aria-pressed': String(isChosen),
+    onclick: () => isChosen || runStep(session, step),
+  }, label);
+  const isText = Boolean(session.textarea);
+  session.switcher.replaceChildren(renderChoice('Form', !isText, switchToForm), renderChoice('TOML', isText, switchToText));
+  session.body.replaceChildren(...content.flat().filter(Boolean));
+  resetReview(session);
+}
+
+async function readText(session) {
+  if (session.textarea) return session.textarea.value;
+  await storeSecrets(session.draft, session.mesh.tenant);
+  const isUnused = ([name, value]) => name === 'limits' && Object.keys(value).length === 0;
+  return (await formatTask(Object.fromEntries(Object.entries(session.draft).filter((pair) => !isUnused(pair))))).toml;
+}
+
+async function switchToText(session) {
+  const value = await readText(session);
+  const rows = Math.max(16, value.split('\n').length + 2);
+  session.textarea = h('textarea', { rows, value, spellcheck: 'false', 'aria-label': 'The task as TOML' });
+  showContent(session, card(null, session.textarea));
+}
+
+async function switchToForm(session) {
+  session.draft = (await formatTask(session.textarea.value)).task;
+  showForm(session);
+}
+
+function showForm(session) {
+  const { draft } = session;
+  const drawOwn = (properties, values, pointer) => drawFields({ properties }, values, { pointer });
+  const sinks = [draft.sink ?? []].flat();
+  draft.limits ??= {};
+  session.textarea = null;
+  showContent(session,
+    card('Schedule', drawOwn(SCHEDULE_OPTIONS, draft, '')),
+    draft.range && card(`Range of ${draft.range.field}`, drawOwn(RANGE_OPTIONS, draft.range, '/range')),
+    card('Limits', drawOwn(LIMIT_OPTIONS, draft.limits, '/limits')),
+    renderPlugin(session, 'source', draft.source, '/source'),
+    sinks.map((sink, index) => renderPlugin(session, 'sink', sink, index ? `/sink/${index}` : '/sink')),
+    h('p.quiet', null, 'Choose TOML to edit transforms, single streams and all other settings.'));
+}
+
+function renderPlugin({ plugins }, kind, values, pointer) {
+  const plugin = plugins.find((each) => each.kind === kind && each.name === values?.plugin);
+  if (!plugin) return null;
+  const isSecret = (name) => JSON.stringify(plugin.options.properties[name]).includes('"secret"');
+  const names = Object.keys(plugin.options.properties ?? {});
+  const hidden = values.connection ? names.filter((name) => !(name in values) && (name === 'url' || isSecret(name))) : [];
+  const link = values.connection && h('a', { href: `#/connections/${values.connection}` }, values.connection);
+  return card(null,
+    renderCardTitle(kind === 'sink' ? 'Destination' : 'Source', link && ['It uses the connection ', link, '.']),
+    drawFields(plugin.options, values, { pointer, hidden, first: [] }));
+}
+
+async function reviewChange(session) {
+  const toml = await readText(session);
+  const plan = await ask('POST', taskPath(session.task.id, 'plan'), toml, TOML);
+  const latest = await get(taskPath(session.task.id));
+  const isOutdated = JSON.stringify(latest.spec) !== JSON.stringify(session.task.spec);
+  if (Object.keys(plan.changes).length === 0) {
+    resetReview(session);
+    session.review.prepend(h('p.notice.info', { role: 'status' }, 'The task already has this definition.'));
+    return;
+  }
+  const review = renderPlan(plan, isOutdated, renderApplyButtons(session, { toml, plan, latest }));
+  session.review.replaceChildren(review);
+  review.focus();
+  review.scrollIntoView({ block: 'nearest' });
+}
+
+function renderChangedValue(value) {
+  return value === null ? h('span.quiet', null, 'not set') : h('code', null, formatValue(value));
+}
+
+function renderPlan(plan, isOutdated, buttons) {
+  const formatPointer = (pointer) => pointer.replace('/sink/0', '/destination').split('/').slice(1)
+    .map((part) => (/^\d+$/.test(part) ? Number(part) + 1 : formatLabel(part))).join(' › ');
+  const rows = Object.entries(plan.changes).map(([pointer, values]) => ({
+    key: pointer,
+    cells: [formatPointer(pointer), ...values.map(renderChangedValue)],
+  }));
+  return h('section.card', { tabindex: -1 },
+    h('h2', null, 'What this change will do'),
+    isOutdated && h('p.notice.bad', null,
+      'Someone else has changed the task since you opened it. Your change would undo theirs, as listed here.'),
+    table([['Setting'], ['Now'], ['After the change']], rows),
+    h(plan.starts_over ? 'div.notice' : 'div.notice.good', null,
+      plan.effects.map((effect) => h('p', null, renderSentence(effect)))),
+    plan.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
+    buttons);
+}
+
+function renderApplyButtons(session, reviewed) {
+  const renderButton = (tag, label, step) => h(tag, { type: 'button', onclick: () => runStep(session, step) }, label);
+  const { plan, latest } = reviewed;
+  const isIdle = latest.state === 'scheduled' || hasEnded(latest);
+  return h('div.actions', null,
+    renderButton('button.primary', plan.starts_over ? 'Apply and start over' : 'Apply the change', () =>
+      applyChange(session, reviewed, false)),
+    isIdle && renderButton('button', 'Apply and run now', () => applyChange(session, reviewed, true)),
+    renderButton('button', 'Continue editing', resetReview));
+}
+
+async function applyChange({ task }, { toml, plan }, runNow) {
+  try {
+    await ask('PUT', taskPath(task.id), toml, TOML, { 'If-Match': `"${plan.revision}"` });
+  } catch (error) {
+    if (error.status !== 412) throw error;
+    throw new Problem({ status: 412, detail: 'Someone has changed or run the task since your review. Review it again.' });
+  }
+  say('The task was changed.');
+  location.hash = taskAddress(task);
+  if (runNow) await post(taskPath(task.id, 'run')).catch((error) => say(error.message, { bad: true }));
+}

@@ -1,0 +1,73 @@
+// Small parts that the tabs of a task share.
+
+import { confirmed, say } from './act.js';
+import { Problem, get, post, taskPath } from './api.js';
+import { h } from './dom.js';
+import { capitalize, localTime, prose } from './show.js';
+
+const ENDED_STATES = ['succeeded', 'partial', 'failed', 'cancelled'];
+const INSTANT = /^\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)$/;
+
+/** Check whether a task or a run has ended. */
+export const hasEnded = ({ state }) => ENDED_STATES.includes(state);
+
+/** Check whether a value of a cursor or a range is a point in time. */
+export const isInstant = (value) => typeof value === 'string' && INSTANT.test(value);
+
+/** Return the address of a tab of a task. */
+export function taskAddress(task, part = '', query = undefined) {
+  const ref = (task.tenant === 'default' && task.name) || task.id;
+  return `#/tasks/${ref}${part && `/${part}`}${query ? `?${new URLSearchParams(query)}` : ''}`;
+}
+
+/** Format any value of a record as text. */
+export const formatValue = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
+
+/** Show a value of a cursor or a range. A point in time is shown in local time. */
+export const renderBound = (value) => (isInstant(value) ? localTime(value) : formatValue(value));
+
+/** Show a text of the API as a sentence. */
+export const renderSentence = (text) => prose(capitalize(/[.?]$/.test(text) ? text : `${text}.`));
+
+/** Show the heading of a card, with a sentence below it and buttons beside it. */
+export const renderCardTitle = (title, description, ...actions) =>
+  h('div.title', null,
+    h('div', null, h('h2', null, title), description && h('p.quiet', null, description)),
+    h('div.actions', null, actions));
+
+/** Return what to call a stream. The only stream of a task has no name of its own. */
+export const nameStream = ({ spec: { source } }, name) =>
+  name || [source.table, source.collection, source.stream, source.path].find((at) => typeof at === 'string') || 'records';
+
+/** Read the latest comparison of a task. Resolves to null if it was never compared. */
+export async function readComparison(task, query = {}) {
+  if (!task.compared) return null;
+  try {
+    return await get(taskPath(task.id, 'diff'), query);
+  } catch (error) {
+    if (error instanceof Problem && error.status === 404) return null;
+    throw error;
+  }
+}
+
+/** Ask, and then collect one stream again from its beginning. Without a name, the whole task is reloaded. */
+export async function reloadStream(task, stream) {
+  const label = nameStream(task, stream.name);
+  const isHistory = stream.mode === 'changes' && !stream.write_modes.includes('upsert');
+  const effect = isHistory ? 'added to its history, after a reload record' : 'replace its copy in the destination';
+  const others = stream.name ? ' The other streams continue as usual.' : '';
+  const question = `Reload ${label}? All its rows are read again and ${effect}.${others}`;
+  if (!(await confirmed(question, `Reload ${label}`))) return;
+  await post(taskPath(task.id, 'run'), { full_refresh: true, streams: stream.name ? [escapePattern(stream.name)] : [] });
+  say(`The reload of ${label} has started.`);
+}
+
+/** Make a pattern that matches only this name. */
+export const escapePattern = (name) => name.replace(/[*?[]/g, '[$&]');
+
+/** Let the browser save these texts or blobs as one file. */
+export function saveFile(name, parts) {
+  const href = URL.createObjectURL(new Blob(parts, { type: 'application/octet-stream' }));
+  h('a', { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60000);
+}

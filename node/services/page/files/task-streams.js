@@ -1,0 +1,163 @@
+// The streams of a task: a table of all, and one stream with its schema.
+
+import { button } from './act.js';
+import { Problem, get, post, taskPath } from './api.js';
+import { h } from './dom.js';
+import { hasRole } from './role.js';
+import { badge, capitalize, card, count, duration, facts, localTime, number, state, table, when } from './show.js';
+import { renderStreamOutcome } from './task-compare.js';
+import {
+  nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
+} from './task-parts.js';
+
+/** Sources that are asked for their columns as soon as a stream is opened. Others could have side effects. */
+const DATABASES = /^(sql|sqlalchemy|clickhouse|mongodb|delta|iceberg|.*-changes)$/;
+const READ_MODES = { full: 'Everything', incremental: 'New rows', range: 'A range', changes: 'The change log' };
+const WRITE_MODES = { append: 'Appends', upsert: 'Updates by key', replace: 'Replaces the copy' };
+
+let sample = { key: '' }; // the columns of the open stream, as the source has them now: {key, result, error}
+
+/** Show all streams, or the one that the query names. */
+export async function renderStreams({ task, query, refresh }) {
+  const [streams, comparison] = await Promise.all([
+    get(taskPath(task.id, 'streams')),
+    readComparison(task, { summary: true }),
+  ]);
+  const chosen = streams.length === 1 ? streams[0] : streams.find(({ name }) => name === query.get('name'));
+  if (!chosen) return card(null, renderStreamTable(task, streams, comparison));
+  return [
+    streams.length > 1 && h('a', { href: taskAddress(task, 'streams') }, '← All streams'),
+    renderStream(task, chosen, comparison),
+    h('div.grid.top', null, renderSchema(task, chosen, refresh), renderSchemaChanges(chosen)),
+  ];
+}
+
+/** Show a row for each stream. */
+export function renderStreamTable(task, streams, comparison) {
+  const columns = [
+    ['Stream'],
+    ['State'],
+    ['Rows written', 'number'],
+    [task.changes ? 'Replication lag' : 'Data as of'],
+    !task.changes && ['Cursor', 'wide'],
+    ['Schema', 'wide'],
+    ['Last comparison', 'wide'],
+    ['', 'number wide'],
+  ];
+  const rows = streams.map((stream) => ({ key: stream.name, cells: listCells(task, stream, comparison) }));
+  return table(columns.filter(Boolean), rows, 'The streams appear here when the first run has started.');
+}
+
+function listCells(task, stream, comparison) {
+  const address = taskAddress(task, 'streams', { name: stream.name });
+  const remark = stream.error ?? stream.warnings[0];
+  const changes = stream.schema_changes.length;
+  return [
+    [
+      h('a.name', { href: address }, nameStream(task, stream.name)),
+      remark && h('span.reason', { title: remark }, capitalize(remark)),
+    ],
+    [state(stream.state), stream.dead_letters > 0 && h('div', null, renderLetterLink(task, stream))],
+    [number(stream.rows), hasLastRun(stream) && h('small.below', null, `${number(stream.records.written)} in last run`)],
+    renderFreshness(stream),
+    ...(task.changes ? [] : [renderCursor(stream) ?? '–']),
+    h('a', { href: address }, changes ? count(changes, 'change') : 'Columns'),
+    renderStreamOutcome(task, comparison, stream.name),
+    renderReloadButton(task, stream, 'small'),
+  ];
+}
+
+const hasLastRun = (stream) => stream.mode !== 'changes' && stream.rows !== null && stream.rows !== stream.records.written;
+
+const renderLetterLink = (task, stream) =>
+  h('a.below', { href: taskAddress(task, 'dead-letters') }, count(stream.dead_letters, 'dead letter'));
+
+function renderFreshness(stream) {
+  if (stream.lag_s !== null) return stream.lag_s < 1 ? 'under 1 s' : duration(stream.lag_s);
+  return stream.copied_at ? when(stream.copied_at) : h('span.quiet', null, 'not copied yet');
+}
+
+function renderCursor({ cursor, cursor_field: field }) {
+  if (!field) return null;
+  return [cursor === null ? h('span.quiet', null, 'none yet') : renderBound(cursor), h('small.below', null, field)];
+}
+
+function renderReloadButton(task, stream, kind = '') {
+  const canReload = !['skipped', 'missing', 'dropped'].includes(stream.state);
+  return canReload && button('Reload', () => reloadStream(task, stream), { kind, role: 'operator' });
+}
+
+function renderStream(task, stream, comparison) {
+  const title = h('span.task-name', null, nameStream(task, stream.name), state(stream.state));
+  const since = stream.rows_since && h('small.below', null, 'since ', localTime(stream.rows_since));
+  return card(null,
+    renderCardTitle(title, null, renderReloadButton(task, stream)),
+    stream.error && h('p.notice.bad', null, renderSentence(stream.error)),
+    stream.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
+    facts([
+      ['Rows written', [number(stream.rows), since]],
+      ['In the last run', stream.mode !== 'changes' && count(stream.records.written, 'row')],
+      [task.changes ? 'Replication lag' : 'Data as of', renderFreshness(stream)],
+      ['Cursor', renderCursor(stream)],
+      ['Reads', READ_MODES[stream.mode]],
+      ['Writes', [...new Set(stream.write_modes)].map((mode) => WRITE_MODES[mode] ?? mode).join(', ')],
+      ['Key', stream.key.join(', ')],
+      ['Last comparison', renderStreamOutcome(task, comparison, stream.name)],
+      ['Not stored', stream.dead_letters > 0 && renderLetterLink(task, stream)],
+    ]));
+}
+
+const makeSampleKey = (task, stream) => JSON.stringify([task.id, task.spec, stream.name, stream.schema_changes.length]);
+
+async function readSample(task, stream) {
+  const reading = { key: makeSampleKey(task, stream) };
+  sample = reading;
+  try {
+    const query = stream.name ? `?${new URLSearchParams({ stream: stream.name })}` : '';
+    reading.result = await post(`/v1/tasks/try${query}`, task.spec);
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    reading.error = error.message;
+  }
+}
+
+function renderSchema(task, stream, refresh) {
+  const isSampled = () => sample.key === makeSampleKey(task, stream);
+  if (!isSampled() && hasRole('operator') && DATABASES.test(task.spec.source.plugin)) {
+    readSample(task, stream).then(refresh);
+  }
+  const { result, error } = isSampled() ? sample : {};
+  const isReading = isSampled() && !result && !error;
+  const isCurrent = Object.keys(result?.fields ?? {}).length > 0;
+  const origin = isCurrent ? 'As the source has it now, after the transforms.' : 'As the runs have recorded it.';
+  const read = button('Read from the source', () => readSample(task, stream), { kind: 'small', role: 'operator' });
+  return card(null,
+    renderCardTitle('Schema', isReading ? 'Reading the types from the source…' : origin, !isReading && read),
+    error && h('p.notice.bad', null, renderSentence(error)),
+    isCurrent ? renderSampledColumns(stream, result) : renderColumns(stream, stream.columns, []));
+}
+
+function renderSampledColumns(stream, { fields, columns, streams }) {
+  const key = streams.find(({ name }) => name === stream.name)?.key ?? [];
+  return renderColumns({ ...stream, key: stream.key.length ? stream.key : key }, fields, Object.values(columns));
+}
+
+function renderColumns(stream, types, storedTypes) {
+  const renderType = (type) => (type ? h('code', null, type) : '–');
+  const rows = Object.entries(types).map(([name, type]) => ({
+    key: name,
+    cells: [
+      [name, ' ', stream.key.includes(name) && badge('key'), ' ', name === stream.cursor_field && badge('cursor')],
+      renderType(type),
+      ...storedTypes.map((stored) => renderType(stored[name])),
+    ],
+  }));
+  const columns = [['Column'], ['Type'], ...storedTypes.map(() => ['Stored as'])];
+  return table(columns, rows, 'No run has recorded the columns. An operator can read them from the source.');
+}
+
+function renderSchemaChanges({ schema_changes: changes }) {
+  const rows = changes.map(({ at, text }) => ({ key: `${at} ${text}`, cells: [capitalize(text), localTime(at)] }));
+  const empty = 'None. When a run adds or widens a column in the destination, it is listed here.';
+  return card('Schema changes', table([['Change'], ['In the run of', 'number']], rows, empty));
+}

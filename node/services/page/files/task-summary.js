@@ -1,0 +1,98 @@
+// The first tab of a task: what needs attention, its streams, its coverage and its runs.
+
+import { normalButton } from './act.js';
+import { get, taskPath } from './api.js';
+import { h } from './dom.js';
+import { hasRole } from './role.js';
+import { amount, bytes, card, count, duration, facts, when } from './show.js';
+import { renderCoverage } from './task-coverage.js';
+import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
+import { renderRunCharts, renderRunFacts } from './task-runs.js';
+import { renderStreamTable } from './task-streams.js';
+
+const MAX_STREAMS = 12;
+const MODES = { full: 'Everything, in each run', incremental: 'New and changed rows', range: 'A range of values' };
+
+/** Show the summary of a task. */
+export async function renderSummary({ task, nameNode }) {
+  const read = (part) => get(taskPath(task.id, part));
+  const [why, streams, runs, coverage, comparison] = await Promise.all([
+    read('why'),
+    read('streams'),
+    read('runs'),
+    task.mode === 'range' && read('coverage'),
+    readComparison(task, { summary: true }),
+  ]);
+  return [
+    renderNotices(task, why, comparison),
+    renderStreamsCard(task, streams, comparison),
+    coverage && renderCoverage(task, coverage),
+    task.run && renderLatestRun(task),
+    runs.length > 1 && card('Runs', renderRunCharts(task, runs)),
+    renderDetails(task, nameNode),
+  ];
+}
+
+function renderNotices(task, why, comparison) {
+  const link = (part, label) => h('a', { href: taskAddress(task, part) }, label);
+  const anomalies = task.run?.anomalies.map(({ text }) => text).join('; ');
+  const lost = task.dead_letters === 1 ? 'is' : 'are';
+  return [
+    renderFailure(task, why),
+    renderWaiting(task, why),
+    task.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(task.late_s)} ago.`),
+    comparison?.state === 'different' && h('p.notice.bad', null,
+      'The copy differed from the source ', when(comparison.finished_at), '. ', link('compare', 'See the rows')),
+    task.dead_letters > 0 && h('p.notice', null,
+      `${count(task.dead_letters, 'record')} could not be stored, and ${lost} missing from the destination. `,
+      link('dead-letters', 'See the dead letters')),
+    anomalies && h('p.notice', null,
+      `The last run was unusual: ${anomalies}.`, hasRole('operator') && normalButton(task.id, task.run.id)),
+    [...new Set(task.warnings)].map((warning) => h('p.notice', null, renderSentence(warning))),
+  ].map((notice) => notice || null);
+}
+
+function renderFailure(task, why) {
+  const isRetrying = task.state === 'running' && why.errors.some((error) => /\(attempt \d+\)/.test(error));
+  if (!(isRetrying || task.last_run === 'failed' || task.last_error)) return null;
+  const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
+  const outcome = task.last_run === 'partial' ? 'The last run failed in part' : 'The last run failed';
+  return h('section.notice.bad', null,
+    h('h2', null, isRetrying ? 'This run has errors, and is trying again' : outcome),
+    causes.slice(0, 5).map((cause) => h('p', null, renderSentence(cause))));
+}
+
+function renderWaiting(task, why) {
+  const isStuck = task.reason?.startsWith('no node') || ['paused', 'pending'].includes(task.state);
+  const isHeld = task.state === 'running' && /^(waits|waiting|paused)/.test(task.reason ?? '');
+  const reason = task.state === 'pending' ? why.reasons[0] : task.reason;
+  return (isStuck || isHeld) && reason && h('p.notice.info', null, renderSentence(reason));
+}
+
+function renderStreamsCard(task, streams, comparison) {
+  const needsAttention = (stream) => Number(Boolean(stream.error || stream.dead_letters));
+  const first = streams.toSorted((one, other) => needsAttention(other) - needsAttention(one)).slice(0, MAX_STREAMS);
+  const isCut = streams.length > MAX_STREAMS;
+  const all = isCut && h('a', { href: taskAddress(task, 'streams') }, `Show all ${count(streams.length, 'stream')}`);
+  return card(null, renderCardTitle('Streams', null, all), renderStreamTable(task, isCut ? first : streams, comparison));
+}
+
+function renderLatestRun(task) {
+  const timeline = h('a', { href: taskAddress(task, 'runs', { run: task.run.id }) }, 'Show its timeline');
+  const title = task.run.finished_at ? 'Last run' : 'This run';
+  return card(null, renderCardTitle(title, null, timeline), renderRunFacts(task, task.run));
+}
+
+function renderDetails({ spec, changes, ...task }, nameNode) {
+  const formatBytes = (value) => typeof value === 'number' && bytes(value);
+  return card('Details', facts([
+    ['Reads', changes ? 'The change log' : MODES[task.mode]],
+    ['Replication slot', changes?.slot],
+    ['Log not yet read', formatBytes(changes?.lag_bytes)],
+    ['Log kept by the source', formatBytes(changes?.retained_bytes)],
+    ['Priority', `${task.priority} of 9`],
+    ['Rate limit', spec.limits?.rate && `${amount(spec.limits.rate)} a second`],
+    ['Scheduled by', task.steward && nameNode(task.steward)],
+    ['Created', when(task.created_at)],
+  ]));
+}
