@@ -182,9 +182,9 @@ class RunBody(RequestBody):
 
 
 class RetryBody(RequestBody):
-    """How to retry. `letters`: dead letters to replay, each with its `id` and either a whole `record` or the fields
-    to `set` in its stored record. `codes`, `ids`: select among the listed dead letters. `dead_letters`: replay all of
-    them. With none of these, the failed part of the last run is retried.
+    """How to retry. `letters`: dead letters to replay, each with its `id` and either a whole `record`, that record
+    as text in `json`, or the fields to `set` in its stored record. `codes`, `ids`: select among the listed dead
+    letters. `dead_letters`: replay all of them. With none of these, the failed part of the last run is retried.
     """
 
     strategy: Literal["fixed", "linear", "exponential"] | None = None

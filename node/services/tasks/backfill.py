@@ -52,7 +52,7 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
     try:
         start, end = ordering.parse_bounds(low, high)
         if start[0] != ordering.get_domain(section.from_):
-            raise ValueError(f"from is {low!r:.100}, but values of {section.field} are like {section.from_!r}")  # noqa: TRY301
+            raise ValueError(f"from is {low!r:.100}, but values of {section.field} are like {section.from_!r}")
         ordering.split_range(low, high, section.step)
     except ValueError as error:
         raise build_refusal(422, "range", str(error)) from None

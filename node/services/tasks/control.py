@@ -586,13 +586,18 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
 
 
 def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
-    """Return the record to replay: the given one, or the stored one with the fields of `set`."""
+    """Return the record to replay: the given one, or the stored one with the fields of `set`. Raises Refused."""
     record, fields = correction.get("record", stored), correction.get("set")
+    if "json" in correction:
+        try:
+            record = msgspec.json.decode(str(correction["json"]))
+        except (ValueError, RecursionError) as error:
+            raise build_refusal(422, "letter", f"`json` of {correction['id']} is not valid: {error}") from None
     if fields is None:
         return record
-    if not (isinstance(record, dict) and isinstance(fields, dict)):
-        remedy = "send the whole corrected `record` instead"
-        raise build_refusal(422, "letter", f"`set` and the record of {correction['id']} must be objects; {remedy}")
+    if not (isinstance(record, dict) and isinstance(fields, dict)) or record.keys() == {"truncated", "bytes"}:
+        detail = f"`set` and the record of {correction['id']} must both have fields"
+        raise build_refusal(422, "letter", f"{detail}; send the whole corrected `record` instead")
     return record | fields
 
 

@@ -15,6 +15,7 @@ from collect_node.schema.tasks import TERMINAL, Run, Shard
 from gossip.versions import TYPED_PROTOCOL
 from node.api.context import record_change
 from node.api.request import IdempotencyKey
+from node.api.response import respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
 from node.calls import Call, handles
@@ -23,7 +24,7 @@ from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.execution.plugin_calls import ComparedTask, ReadComparedTask
-from node.problems import build_not_found, build_refusal
+from node.problems import Refused, build_not_found, build_refusal
 from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
@@ -44,6 +45,8 @@ from state.commands import COMMAND_TYPES, StartRun
 from state.facts import FIRST_RUN, split_shard_key
 
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 503, 507)}
+_NO_COMPARISON = "the task has"
+"""Begins the refusal if the task exists, but the comparison does not."""
 _COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.type is int and field.name != "sink"]
 
 
@@ -102,16 +105,23 @@ class TaskDiffs:
         record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
         return result
 
-    @get("/v1/tasks/{id}/diff", **READ_TASK)
+    @get("/v1/tasks/{id}/diff", answers={200: DiffResult, 204: None}, **READ_TASK)
     async def read_diff(
         self,
         task: PathTask,
         *,
         run: Annotated[str | None, Param("The comparison; by default the latest.")] = None,
         summary: Annotated[bool, Param("Leave out the keys of the rows that differ.")] = False,
-    ) -> DiffResult:
+        optional: Annotated[bool, Param("Answer 204 in place of 404 if there is no comparison.")] = False,
+    ) -> web.Response:
         """Read the progress or the result of a comparison. 404 if the task was never compared."""
-        return await self._replicas.read_about(task, lambda task_id: ReadDiff(task_id, run, not summary))
+        try:
+            result = await self._replicas.read_about(task, lambda task_id: ReadDiff(task_id, run, not summary))
+        except Refused as refusal:
+            if optional and refusal.problem.detail.startswith(_NO_COMPARISON):
+                return web.Response(status=204)
+            raise
+        return respond_json(result)
 
     @delete("/v1/tasks/{id}/diff", **_CHANGE)
     async def cancel_diff(self, task: PathTask, key: IdempotencyKey) -> DiffResult:
@@ -167,7 +177,7 @@ class TaskDiffs:
                 comparisons += [(companion, run)] if run else []
         if not comparisons:
             which = f"no comparison {call.run[:64]!r}" if call.run else "not been compared yet; run `collect diff TASK`"
-            raise build_not_found(f"the task has {which}")
+            raise build_not_found(f"{_NO_COMPARISON} {which}")
         companion, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
         return _describe_diff(task, companion, run, keys=call.keys)
 

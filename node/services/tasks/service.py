@@ -62,7 +62,7 @@ class TaskService(Service):
             TaskControls(replicas, self.submits, self.lists, releases),
             releases,
             TaskEdits(replicas, self.submits, host.registry),
-            TaskStreams(replicas, store),
+            TaskStreams(replicas, store, host.registry),
             TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),

@@ -19,6 +19,8 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore
+from node.execution.change_rules import choose_change_modes
+from plugins.registry import Registry
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
 
@@ -41,8 +43,8 @@ class StreamRun(NamedTuple):
 class TaskStreams:
     tag = "tasks"
 
-    def __init__(self, replicas: Replicas, store: TaskStore) -> None:
-        self._replicas, self._store = replicas, store
+    def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
+        self._replicas, self._store, self._registry = replicas, store, registry
 
     @get("/v1/tasks/{id}/streams", **READ_TASK)
     async def read_streams(self, task: PathTask) -> list[StreamDetail]:
@@ -54,7 +56,7 @@ class TaskStreams:
         reader = self._store.open_task(call.id)
         task = describe_with_streams(reader)
         if position := find_change_position(reader.live_task):
-            return list(_describe_tables(reader, task, position))
+            return list(_describe_tables(reader, task, position, self._registry))
         history = defaultdict[str, list[StreamRun]](list)
         for run in reader.list_runs():
             for name, stream_run in _split_run(reader, run):
@@ -69,7 +71,7 @@ def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
     section = reader.effective.spec.incremental
     status = StreamStatus(
         name="", state=task.run.state, mode=task.mode, records=task.run.records, bytes=task.run.bytes,
-        error=task.run.error, cursor_field=section and section.field, dead_letters=task.dead_letters,
+        error=task.run.error, cursor_field=section.field if section else None, dead_letters=task.dead_letters,
     )  # fmt: skip
     status.cursor = reader.compute_coverage().cursor
     return [status]
@@ -127,12 +129,13 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
     return {}
 
 
-def _describe_tables(reader: TaskReader, task: Task, position: ChangePosition) -> Iterator[StreamDetail]:
+def _describe_tables(reader: TaskReader, task: Task, position: ChangePosition, registry: Registry) -> Iterator[StreamDetail]:
     """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
     assert task.changes is not None
     changes = [
         LogEntry(run.started_at or "", text) for run in reversed(reader.list_runs()) for text in run.schema_changes
     ]
+    sinks = choose_change_modes(reader.effective.spec, registry).sink
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
     for name, table in sorted(position.tables.items()):
@@ -142,6 +145,7 @@ def _describe_tables(reader: TaskReader, task: Task, position: ChangePosition) -
             name=name,
             state=state,
             mode="changes",
+            write_modes=[sink.get("mode") or "append" for sink in sinks],
             error=table.reason if table.status else None,
             warnings=[table.reason] if table.reason and not table.status else [],
             dead_letters=task.changes.dead_letters.get(name, 0) if len(position.tables) > 1 else task.dead_letters,

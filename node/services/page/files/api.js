@@ -12,11 +12,21 @@ export class Problem extends Error {
 
 const JSON_TYPE = 'application/json';
 
+/** Turn an integer that is too long for a number of JavaScript into its text, so that no digit is lost. */
+const keepDigits = (_, value, { source = '' } = {}) =>
+  (typeof value === 'number' && !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? source : value);
+
+const readJson = async (response) => {
+  const text = await response.text();
+  return JSON.parse(text, /[:,[]-?\d{16}/.test(text) ? keepDigits : undefined);
+};
+
 const send = async (method, path, headers, body) => {
   let response, answer;
   try {
     response = await fetch(path, { method, headers, body });
-    answer = response.status === 204 ? null : await response.json();
+    if (response.ok && headers.Accept) return await response.blob();
+    answer = response.status === 204 ? null : await readJson(response);
   } catch {
     throw new Problem({ status: 0, detail: 'This node does not answer.' });
   }
@@ -24,8 +34,13 @@ const send = async (method, path, headers, body) => {
   return answer;
 };
 
-export const ask = (method, path, body, type = JSON_TYPE) =>
-  send(method, path, { 'X-Collect-Session': localStorage.getItem(KEY) ?? '', ...(body && { 'Content-Type': type }) }, body);
+export const ask = (method, path, body, type = JSON_TYPE, headers = {}) => {
+  const session = { 'X-Collect-Session': localStorage.getItem(KEY) ?? '' };
+  return send(method, path, { ...session, ...(body && { 'Content-Type': type }), ...headers }, body);
+};
+
+/** Read an answer of this media type as a Blob. */
+export const getFile = (path, type) => ask('GET', path, undefined, undefined, { Accept: type });
 
 export const get = (path, query = {}) => {
   const given = Object.entries(query).filter(([, value]) => value);

@@ -3,6 +3,7 @@
 import { attempt, onChange } from './act.js';
 import { alerts } from './alerts.js';
 import { Problem, get } from './api.js';
+import { deadLetters } from './dead-letters.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
@@ -20,6 +21,7 @@ import { tasks } from './tasks.js';
 const VIEWS = {
   '': overview,
   alerts,
+  'dead-letters': deadLetters,
 
   mesh: nodes,
 

@@ -7,11 +7,13 @@ import { count } from './show.js';
 import { formatValue, hasEnded, renderSentence, saveFile } from './task-parts.js';
 
 const MAX_REPLAY_BYTES = 400 * 1024; // a node accepts 512 KiB of records at once
+const MAX_DIGITS = 15; // a longer number is sent as text, because JavaScript could round it
 const POLL_MS = 300;
 const MAX_POLLS = 100;
 
-/** Check whether a record has fields. A record that could not be parsed is only its text. */
-export const isTable = (record) => record?.constructor === Object;
+/** Check whether a record has fields. Of one that could not be parsed, or is too large, only a text is kept. */
+export const isTable = (record) =>
+  Object.getPrototypeOf(record ?? '') === Object.prototype && Object.keys(record).sort().join() !== 'bytes,truncated';
 
 /** Save the dead letters of a task, or those with one cause, in the format of `collect task retry --file`. */
 export async function downloadLetters(task, cause) {
@@ -97,7 +99,7 @@ function parseValue(name, text, before) {
   if (typeof before === 'string') return text;
   try {
     const value = JSON.parse(text);
-    if (typeof value === 'number') return String(value) === text.trim() ? value : text.trim(); // keeps all digits
+    if (typeof value === 'number') return text.replace(/\D/g, '').length > MAX_DIGITS ? text.trim() : value;
     if (typeof before === 'object' && before !== null) refuseLongNumbers(name, text);
     return before === null && typeof value === 'object' ? text : value;
   } catch (error) {
@@ -148,10 +150,10 @@ async function correctText(task, letter) {
   const oninput = () => input.setCustomValidity(holdsTable(input.value) ? '' : 'Write the record as {"name": value}.');
   const input = h('textarea', { rows: 6, value: formatValue(letter.record), oninput });
   oninput();
-  const help = h('small', null, 'This record could not be parsed. Write it as a JSON object: {"id": 7, "name": "Ada"}');
+  const help = h('small', null, 'This record has no fields to edit. Write it as a JSON object: {"id": 7, "name": "Ada"}');
   const field = h('label', null, 'Record', input, help);
   if (!(await askForCorrection('Correct the record', letter.reason, field, 'Replay the corrected record'))) return;
-  await replayLetters(task, [letter], { record: input.value }); // the node parses it, and so keeps all digits
+  await replayLetters(task, [letter], { json: input.value }); // the node parses it, and so keeps all digits
 }
 
 function holdsTable(text) {

@@ -15,7 +15,7 @@ const GROUPS_PER_TASK = 5;
 const MAX_TEXT_LENGTH = 160;
 const EXPLANATION = 'Records that could not be stored. They are missing from the destination until you replay them.';
 
-const renderEmpty = (...actions) => card(null, emptyState('inbox', 'No dead letters',
+const renderEmpty = (...actions) => card(null, emptyState('letters', 'No dead letters',
   'If a record cannot be read or stored, it is kept here, so that you can correct it and replay it.', ...actions));
 
 /** Show the dead letters of all tasks. */

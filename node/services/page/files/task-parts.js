@@ -1,7 +1,7 @@
 // Small parts that the tabs of a task share.
 
 import { confirmed, say } from './act.js';
-import { Problem, get, post, taskPath } from './api.js';
+import { get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { capitalize, localTime, prose } from './show.js';
 
@@ -40,15 +40,7 @@ export const nameStream = ({ spec: { source } }, name) =>
   name || [source.table, source.collection, source.stream, source.path].find((at) => typeof at === 'string') || 'records';
 
 /** Read the latest comparison of a task. Resolves to null if it was never compared. */
-export async function readComparison(task, query = {}) {
-  if (!task.compared) return null;
-  try {
-    return await get(taskPath(task.id, 'diff'), query);
-  } catch (error) {
-    if (error instanceof Problem && error.status === 404) return null;
-    throw error;
-  }
-}
+export const readComparison = (task, query = {}) => get(taskPath(task.id, 'diff'), { ...query, optional: true });
 
 /** Ask, and then collect one stream again from its beginning. Without a name, the whole task is reloaded. */
 export async function reloadStream(task, stream) {

@@ -48,14 +48,18 @@ function renderHead(current) {
       h('div.task-name', null, h('h1', null, current.name ?? current.id), renderState(current)),
       h('div.actions', null, hasRole('operator') && renderButtons(current))),
     facts([
-      ['Source', describePlace(current.spec.source)],
-      ['Destination', current.spec.sink.map((sink) => h('div', null, describePlace(sink)))],
+      ['Source', renderEndpoint(current.source, current.spec.source)],
+      ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
       ['Schedule', current.spec.schedule ?? 'once'],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));
 }
 
-const describePlace = (place) => place.plugin;
+function renderEndpoint({ system, place, objects }, { connection }) {
+  const where = connection ? h('a', { href: `#/connections/${connection}` }, place) : place;
+  return h('div', null, `${system} `, h('span.place', null, where, objects && ` › ${objects}`));
+}
+
 const renderState = (current) => state(current.state);
 
 function renderButtons(current) {
