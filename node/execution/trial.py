@@ -38,6 +38,8 @@ TRIAL_TIMEOUT = 15.0
 MAX_RECORDS, MAX_FIELDS, MAX_REASONS, MAX_VALUE_LENGTH = 5, 100, 10, 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
 QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
+STREAM_HINT = "sample_stream"
+"""The hint of a trial's job that names the stream to read."""
 
 
 class Sample(msgspec.Struct, kw_only=True):
@@ -164,7 +166,8 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         masked = replace_surrogates(mask_record(value, plugins.secret_values))
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
-    result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False)
+    stream = str(plugins.job.hints.get(STREAM_HINT, ""))
+    result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False, stream=stream)
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
     result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
     result.columns = {

@@ -77,8 +77,10 @@ class Shop(NamedTuple):
         await self.tab.page.locator(within).get_by_role("button", name=label, exact=True).first.click()
 
 
-def make_task(name: str, table: Any, sink_table: str = "{stream}", **more: Any) -> dict[str, Any]:
-    source = {"connection": "shop", "tables" if isinstance(table, list) else "table": table}
+def make_task(name: str, table: str | None, sink_table: str = "{stream}", **more: Any) -> dict[str, Any]:
+    """Without a table, the task copies all `TABLES`."""
+    tables: dict[str, Any] = {"table": table} if table else {"schema": "public", "exclude": ["payments", "stock"]}
+    source = {"connection": "shop", **tables}
     return {"name": name, "source": source, "sink": {"connection": "warehouse", "table": sink_table}, **more}
 
 
@@ -93,10 +95,10 @@ async def mesh_with_shop(tmp_path_factory: pytest.TempPathFactory, postgresql_lo
         new_tab(browser) as tab,
     ):
         for name, database in (("shop", source), ("warehouse", copy)):
-            await client.request("PUT", f"/v1/connections/{name}", dict, json={"url": database.url})
+            await client.add_connection(name, database.url)
         shop = Shop(mesh.nodes[0].url, client, tab, source, copy)
         incremental = {"mode": "incremental", "incremental": {"field": "updated_at"}, "schedule": "0 6 29 2 *"}
-        await client.submit_task(make_task("shop", TABLES, **incremental))
+        await client.submit_task(make_task("shop", None, **incremental))
         await shop.run("shop")
         await tab.sign_in(shop.url, client)
         yield shop
@@ -115,13 +117,13 @@ async def test_streams_show_their_rows_schema_and_runs(shop: Shop) -> None:
     await shop.run("shop", "INSERT INTO products VALUES (81, 'Desk', 240, '2024-12-01 09:30Z', 'oak')")
     streams = {stream.name: stream for stream in await shop.client.get_streams("shop")}
     assert {name: stream.rows for name, stream in streams.items()} == {
-        name: len(shop.copy.read_table(name)) for name in TABLES
+        name: len(shop.copy.read_table(name)) + 1 for name in TABLES  # the row at the cursor is written again
     }
     assert [name for name, stream in streams.items() if stream.schema_changes] == ["products"]
     await shop.inspect("task-stream", "Stored as", "#/tasks/shop/streams?name=products")
     await shop.tab.wait_for_text("olumn colour was added")
     await shop.tab.wait_for_text("numeric(10,2)")
-    await shop.inspect("task-summary", "24,000", "#/tasks/shop")
+    await shop.inspect("task-summary", "24,001", "#/tasks/shop")
     first = (await shop.client.list_runs("shop"))[0]
     await shop.inspect("task-run", "orders, publishing", f"#/tasks/shop/runs?run={first.id}")
     shards = await shop.client.list_shards("shop", run=first.id)
@@ -259,7 +261,7 @@ async def test_a_scheduled_task_whose_run_failed_is_shown_as_failing(shop: Shop)
 
 
 async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop) -> None:
-    spec = make_task("events", ["customers", "products"], "{stream}_events", mode="incremental")
+    spec = make_task("events", None, "{stream}_events", mode="incremental")
     spec["source"] |= {"plugin": "postgresql-changes", "idle_timeout": "never", "temporary_slot": True}
     spec["sink"]["mode"] = "append"
     await shop.client.submit_task(spec)

@@ -3,6 +3,7 @@
 import datetime as dt
 import uuid
 from collections import Counter
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -13,11 +14,12 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.request import decode_task, read_body
 from node.api.route import post
+from node.api.signature import Param
 from node.calls import Call, handles
 from node.core.scheduling.eligibility import explain_ineligible_node
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
-from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
+from node.execution.trial import STREAM_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -41,6 +43,7 @@ class RunTrial(Call[Sample], name="try"):
     """Any node -> a node that could run the task: read its first records in a worker."""
 
     spec: bytes
+    stream: str = ""
 
 
 class TaskPreviews:
@@ -128,7 +131,7 @@ class TaskPreviews:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
     @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), **TASK_FILE)
-    async def try_task(self, request: web.Request, caller: Caller) -> Sample:
+    async def try_task(self, request: web.Request, caller: Caller, *, stream: Annotated[str, Param("The stream to read; by default the first that has records.")] = "") -> Sample:
         """Read the first records of this task, after its transforms. It creates no task, and writes to no sink.
 
         Returns at most 5 records of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
@@ -142,7 +145,7 @@ class TaskPreviews:
         quotas.charge_submit_rate(first.tenant, 1)
         try:
             sample = await self._host.rpc.call_node(
-                self._choose_node(first), RunTrial(first.data), timeout=2 * KILL_TIMEOUT + 5
+                self._choose_node(first), RunTrial(first.data, stream), timeout=2 * KILL_TIMEOUT + 5
             )
         except NoAnswer as silence:
             raise build_refusal(503, "unanswered", f"{silence}; try again") from None
@@ -172,7 +175,7 @@ class TaskPreviews:
 
     @handles
     async def _run_trial(self, call: RunTrial) -> Sample:
-        job = build_trial_job(call.spec, uuid.uuid4().hex)
+        job = msgspec.structs.replace(build_trial_job(call.spec, uuid.uuid4().hex), hints={STREAM_HINT: call.stream})
         if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
             detail = (
                 f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended"

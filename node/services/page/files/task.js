@@ -48,19 +48,19 @@ function renderHead(current) {
       h('div.task-name', null, h('h1', null, current.name ?? current.id), renderState(current)),
       h('div.actions', null, hasRole('operator') && renderButtons(current))),
     facts([
-      ['Source', renderEndpoint(current.source, current.spec.source)],
-      ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
+      ['Source', renderEndpoint(current.source ?? { system: current.spec.source.plugin }, current.spec.source)],
+      ['Destination', current.spec.sink.map((sink, index) => renderEndpoint(current.sinks?.[index] ?? { system: sink.plugin }, sink))],
       ['Schedule', current.spec.schedule ?? 'once'],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));
 }
 
 function renderEndpoint({ system, place, objects }, { connection }) {
-  const where = connection ? h('a', { href: `#/connections/${connection}` }, place) : place;
+  const where = connection ? h('a', { href: `#/connections/${connection}` }, connection) : place;
   return h('div', null, `${system} `, h('span.place', null, where, objects && ` › ${objects}`));
 }
 
-const renderState = (current) => state(current.state);
+const renderState = (current) => state(current.state === 'scheduled' && current.last_run === 'failed' ? 'failing' : current.state);
 
 function renderButtons(current) {
   const act = (action, label, kind) => button(label, () => control(action, [current.id]), { kind });
