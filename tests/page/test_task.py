@@ -117,7 +117,8 @@ async def test_streams_show_their_rows_schema_and_runs(shop: Shop) -> None:
     await shop.run("shop", "INSERT INTO products VALUES (81, 'Desk', 240, '2024-12-01 09:30Z', 'oak')")
     streams = {stream.name: stream for stream in await shop.client.get_streams("shop")}
     assert {name: stream.rows for name, stream in streams.items()} == {
-        name: len(shop.copy.read_table(name)) + 1 for name in TABLES  # the row at the cursor is written again
+        name: len(shop.copy.read_table(name)) + 1
+        for name in TABLES  # the row at the cursor is written again
     }
     assert [name for name, stream in streams.items() if stream.schema_changes] == ["products"]
     await shop.inspect("task-stream", "Stored as", "#/tasks/shop/streams?name=products")
@@ -177,7 +178,9 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     tab.complaints.clear()
     await shop.press("TOML")
     text = await tab.page.get_by_label("The task as TOML").input_value()
-    await tab.page.get_by_label("The task as TOML").fill(f'{text}\n[[transform]]\nplugin = "fields"\ndrop = ["email"]\n')
+    await tab.page.get_by_label("The task as TOML").fill(
+        f'{text}\n[[transform]]\nplugin = "fields"\ndrop = ["email"]\n'
+    )
     await shop.press("Review the change")
     await shop.inspect("task-edit", "the next run starts over")
     await tab.wait_for_text("Someone else has changed the task")

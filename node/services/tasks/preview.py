@@ -131,7 +131,13 @@ class TaskPreviews:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
     @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), **TASK_FILE)
-    async def try_task(self, request: web.Request, caller: Caller, *, stream: Annotated[str, Param("The stream to read; by default the first that has records.")] = "") -> Sample:
+    async def try_task(
+        self,
+        request: web.Request,
+        caller: Caller,
+        *,
+        stream: Annotated[str, Param("The stream to read; by default the first that has records.")] = "",
+    ) -> Sample:
         """Read the first records of this task, after its transforms. It creates no task, and writes to no sink.
 
         Returns at most 5 records of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.

@@ -16,10 +16,10 @@ from node.calls import handles
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
+from node.execution.change_rules import choose_change_modes
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore
-from node.execution.change_rules import choose_change_modes
 from plugins.registry import Registry
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
@@ -129,7 +129,9 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
     return {}
 
 
-def _describe_tables(reader: TaskReader, task: Task, position: ChangePosition, registry: Registry) -> Iterator[StreamDetail]:
+def _describe_tables(
+    reader: TaskReader, task: Task, position: ChangePosition, registry: Registry
+) -> Iterator[StreamDetail]:
     """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
     assert task.changes is not None
     changes = [
