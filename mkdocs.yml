@@ -123,6 +123,7 @@ nav:
           - Limits: limits.md
       - Monitoring:
           - Web page: page.md
+          - A task on the web page: page-task.md
           - Terminal: watching.md
           - Alerts: alerts.md
           - Predictions and anomalies: predictions.md

@@ -371,7 +371,8 @@ class StreamDetail(StreamStatus, kw_only=True):
     - `copied_at`: the copy has the source's data as of this time.
     - `lag_s`: with change data capture, the seconds by which the copy is behind the source.
     - `columns`: the fields of the source that runs have recorded, with their types if those were recorded too.
-    - `schema_changes`: what runs have changed in the sinks, the newest first. `at` is the start of the run.
+    - `schema_changes`: what runs have changed in the sinks, the newest first. `at` is the start of the run. With change
+      data capture, a change whose text names no table is listed for all tables.
     """
 
     rows: int | None = None

@@ -127,8 +127,9 @@ class TableFitter(SinkPart):
                 self._refuse_coerced_values(batch, fitted.values, checks)
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
+                has_several_tables = "{stream}" in self._context.options.table
                 for notice in notices:
-                    self._context.report_schema_change(notice)
+                    self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
 
     def _build_value_checks(self, stored: Sequence[Field], declared: Schema) -> _Checks:

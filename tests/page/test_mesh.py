@@ -29,8 +29,8 @@ VIEWS = {
     "alerts": ("alerts", "orders: records below normal"),
     "overview": ("", "Retry all 2"),
     "tasks": ("tasks?sort=name", "unusual"),
-    "task": ("tasks/orders", "expected records"),
-    "range": ("tasks/invoices", "Collect the gaps"),
+    "task": ("tasks/orders", "is expected to read"),
+    "range": ("tasks/invoices", "have 2 gaps"),
     "nodes": ("nodes", "Drain"),
     "new": ("new", "Write it as text instead"),
 }
@@ -140,7 +140,7 @@ async def repair_failed_tasks(tab: BrowserTab, root: Path) -> None:
     await open_view(tab, "overview")
     await click_through(tab, ("Retry all 2", "Nothing has failed"), ("Failed runs", "Failed runs a second"))
     await open_view(tab, "range")
-    await click_through(tab, ("Collect the gaps", "\t0\t1000"))
+    await click_through(tab, ("Run now", "from 0 up to 1000 are collected"))
 
 
 async def throttle_and_drain(tab: BrowserTab, client: AsyncClient) -> None:

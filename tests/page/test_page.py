@@ -123,23 +123,22 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
 @NEEDS_BROWSER
 async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: RunningNode, tab: BrowserTab) -> None:
     await tab.visit("#/tasks/aside/errors")
-    await tab.wait_for_text("Records that were set aside")
-    await tab.page.click("summary")
     await tab.wait_for_text("onerror=")
     for part, text in (
         ("", "Last run"),
-        ("runs", "Took"),
-        ("shards", "Attempt"),
+        ("runs", "Duration"),
+        ("shards", "Timeline"),
         ("log", "ended: partial"),
         ("definition", "bad.jsonl"),
     ):
         await tab.visit(f"#/tasks/aside/{part}")
         await tab.wait_for_text(text)
-    await tab.click("Errors")
-    await tab.wait_for_text("Records that were set aside")
-    await tab.page.click("summary")
+    await tab.visit("#/dead-letters")
+    await tab.click("Correct")
     await tab.page.fill("textarea", '{"n": 2}')
-    await tab.click("Deliver the corrected record")
+    await tab.click("Replay the corrected record")
+    await tab.wait_for_text("No dead letters")
+    await tab.visit("#/tasks/aside")
     await tab.wait_for_text("succeeded")
 
 

@@ -1,7 +1,11 @@
-"""The views of one task, over three nodes and PostgreSQL. A plain SELECT checks what each action has done."""
+"""The views of one task, over three nodes and PostgreSQL. A plain SELECT checks what each action has done.
+
+With PICTURES=FOLDER it saves the pictures of the documentation, and with ALL_PICTURES=1 those of every view.
+"""
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -17,6 +21,7 @@ from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 pytestmark = [NEEDS_BROWSER, pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
 
+GUIDE = (Path(__file__).parents[2] / "docs/page-task.md").read_text()
 LONG_ID = 2**60 + 1
 """A number of JavaScript would round it."""
 SHOP_TABLES = (
@@ -69,9 +74,11 @@ class Shop(NamedTuple):
         await self.tab.page.evaluate("document.getElementById('messages').replaceChildren()")
         await self.tab.check_accessibility()
         await self.tab.check_phone_width()
-        await self.tab.take_picture(picture)
-        await self.tab.take_picture(f"{picture}-dark", "dark")
-        await self.tab.take_picture(f"{picture}-phone", phone=True)
+        if takes_all := "ALL_PICTURES" in os.environ:
+            await self.tab.take_picture(f"{picture}-dark", "dark")
+            await self.tab.take_picture(f"{picture}-phone", phone=True)
+        if takes_all or f"pictures/{picture}.png" in GUIDE:
+            await self.tab.take_picture(picture)
 
     async def press(self, label: str, within: str = "main") -> None:
         await self.tab.page.locator(within).get_by_role("button", name=label, exact=True).first.click()
@@ -124,7 +131,7 @@ async def test_streams_show_their_rows_schema_and_runs(shop: Shop) -> None:
     await shop.inspect("task-stream", "Stored as", "#/tasks/shop/streams?name=products")
     await shop.tab.wait_for_text("olumn colour was added")
     await shop.tab.wait_for_text("numeric(10,2)")
-    await shop.inspect("task-summary", "24,001", "#/tasks/shop")
+    await shop.inspect("task-streams", "24,001", "#/tasks/shop/streams")
     first = (await shop.client.list_runs("shop"))[0]
     await shop.inspect("task-run", "orders, publishing", f"#/tasks/shop/runs?run={first.id}")
     shards = await shop.client.list_shards("shop", run=first.id)
@@ -152,7 +159,7 @@ async def test_differing_rows_are_listed_and_repaired(shop: Shop) -> None:
     await shop.press("Compare all rows")
     await shop.inspect("task-compare", "3 rows differ from the source")
     await shop.tab.wait_for_text("id = 9\tDifferent values in email")
-    await shop.inspect("task-different", "2 different", "#/tasks/shop")
+    await shop.inspect("task-summary", "2 different", "#/tasks/shop")
     await shop.tab.visit("#/tasks/shop/compare")
     await shop.press("Repair")
     await shop.press("Repair the copy", "dialog")
@@ -168,6 +175,7 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     await tab.visit("#/tasks/contacts/edit")
     await shop.press("Review the change")
     await tab.wait_for_text("already has this definition")
+    assert await tab.page.input_value('[data-pointer="/source/table"]') == "customers"
     await tab.fill("/schedule", "0 7 29 2 *")
     await shop.press("Review the change")
     await shop.inspect("task-edit-form", "keeps its cursor")
@@ -227,7 +235,7 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop) -> 
     await shop.inspect("task-dead-letters", "Show all 7", "#/tasks/payments/dead-letters")
     async with shop.tab.page.expect_download() as download:
         await shop.press("Download", amount)
-    lines = Path(await (await download.value).path()).read_text().splitlines()
+    lines = (await asyncio.to_thread((await (await download.value).path()).read_text)).splitlines()
     assert {json.loads(line)["record"]["id"] for line in lines} == {91, LONG_ID}
 
     await shop.press("Replay", amount)
@@ -273,6 +281,7 @@ async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop
     shop.source.run("ALTER TABLE customers ADD COLUMN vip boolean", "UPDATE customers SET vip = true WHERE id <= 3")
     await shop.inspect("task-changes", "customers\tstreaming\t1,203")
     await shop.inspect("task-changes-stream", "olumn vip was added", "#/tasks/events/streams?name=customers")
+    assert [stream.name for stream in await shop.client.get_streams("events") if stream.schema_changes] == ["customers"]
     edited = {**spec, "transform": [{"plugin": "fields", "drop": ["updated_at"]}]}
     effects = " ".join((await shop.client.plan_edit("events", edited)).effects)
     (plan,) = await shop.client.plan_task(edited)

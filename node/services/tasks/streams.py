@@ -3,7 +3,7 @@
 import contextlib
 import re
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -102,7 +102,7 @@ def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[Stream
     detail = StreamDetail(**msgspec.structs.asdict(status), columns=_find_columns(reader, status.name))
     detail.dead_letters = status.dead_letters if status.name else len(merge.collect_letter_ids(reader.facts))
     changes = {(at.load, text): at.run for at in reversed(runs) for text in at.schema_changes}
-    detail.schema_changes = [LogEntry(run.started_at or "", text) for (_, text), run in changes.items()]
+    detail.schema_changes = [LogEntry(run.started_at or "", text.removeprefix(f"{status.name}: ")) for (_, text), run in changes.items()]
     published = [at for at in runs if at.is_published]
     loads = [at for at in published if at.run.id not in reader.live_task.replay_runs]
     if not loads:
@@ -135,13 +135,15 @@ def _describe_tables(
     """Describe the tables of a task with change data capture. They share one shard, and so one lag."""
     assert task.changes is not None
     changes = [
-        LogEntry(run.started_at or "", text) for run in reversed(reader.list_runs()) for text in run.schema_changes
+        (_find_changed_table(text, position.tables), LogEntry(run.started_at or "", text))
+        for run in reversed(reader.list_runs())
+        for text in run.schema_changes
     ]
     sinks = choose_change_modes(reader.effective.spec, registry).sink
     state_of_task = task.last_run if task.state == "scheduled" and task.last_run else task.state
     following = "streaming" if task.state == "running" else state_of_task
     for name, table in sorted(position.tables.items()):
-        state, is_named = table.status or ("loading" if table.load else following), _compile_name(name).search
+        state = table.status or ("loading" if table.load else following)
         is_current = table.live and not table.status
         yield StreamDetail(
             name=name,
@@ -154,9 +156,11 @@ def _describe_tables(
             rows=table.records,
             lag_s=task.changes.lag_s if is_current else None,
             copied_at=format_timestamp(int(1000 * (position.at - position.lag))) if is_current else None,
-            schema_changes=[change for change in changes if len(position.tables) == 1 or is_named(change.text)],
+            schema_changes=[change for changed, change in changes if changed in (name, None)],
         )
 
 
-def _compile_name(name: str) -> re.Pattern[str]:
-    return re.compile(rf"\btable \S*?{re.escape(name)}\b")
+def _find_changed_table(text: str, names: Collection[str]) -> str | None:
+    """Return the table that a schema change concerns. The text may name its copy, such as "orders_history"."""
+    named = match[1] if (match := re.search(r"\btable (\S+)", text)) else ""
+    return max((name for name in names if name in named), key=len, default=None)

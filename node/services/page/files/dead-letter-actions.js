@@ -139,7 +139,8 @@ const askForCorrection = (title, reason, content, yes) =>
 /** Let the user edit the record of a dead letter, and replay it. */
 export async function correctLetter(task, letter) {
   if (!isTable(letter.record)) return correctText(task, letter);
-  const inputs = Object.entries(letter.record).map(([name, value]) => makeValueInput(name, value, name === letter.column));
+  const inputs = Object.entries(letter.record)
+    .map(([name, value]) => makeValueInput(name, value, name === letter.column));
   const fields = h('div.letter-fields', null, inputs.map(({ element }) => element));
   if (!(await askForCorrection('Correct the record', letter.reason, fields, 'Replay the corrected record'))) return;
   const edited = inputs.map(({ name, read }) => [name, read()]).filter(([, value]) => value !== undefined);
@@ -150,7 +151,7 @@ async function correctText(task, letter) {
   const oninput = () => input.setCustomValidity(holdsTable(input.value) ? '' : 'Write the record as {"name": value}.');
   const input = h('textarea', { rows: 6, value: formatValue(letter.record), oninput });
   oninput();
-  const help = h('small', null, 'This record has no fields to edit. Write it as a JSON object: {"id": 7, "name": "Ada"}');
+  const help = h('small', null, 'Write the record as a JSON object: {"id": 7, "name": "Ada"}');
   const field = h('label', null, 'Record', input, help);
   if (!(await askForCorrection('Correct the record', letter.reason, field, 'Replay the corrected record'))) return;
   await replayLetters(task, [letter], { json: input.value }); // the node parses it, and so keeps all digits
@@ -172,6 +173,7 @@ export async function correctGroup(task, { cause, column, reason, examples, coun
   if (!(await askForCorrection(`Set ${column} in ${subject}`, reason, element, `Replay ${subject} with this value`))) {
     return;
   }
-  const value = read();
-  await replayLetters(task, await readLetters(task, cause), { set: { [column]: value === undefined ? before : value } });
+  const edited = read();
+  const value = edited === undefined ? before : edited;
+  await replayLetters(task, await readLetters(task, cause), { set: { [column]: value } });
 }

@@ -9,6 +9,7 @@ import { card, table } from './show.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
 const TOML = 'application/toml';
+const PLUGIN_KINDS = { source: 'collector', sink: 'sink' };
 const text = (description, example) => ({ type: 'string', description, examples: [example] });
 const whole = (description, example) => ({ type: 'integer', description, examples: [example] });
 const SCHEDULE_OPTIONS = {
@@ -81,7 +82,8 @@ function showContent(session, ...content) {
     onclick: () => isChosen || runStep(session, step),
   }, label);
   const isText = Boolean(session.textarea);
-  session.switcher.replaceChildren(renderChoice('Form', !isText, switchToForm), renderChoice('TOML', isText, switchToText));
+  const choices = [renderChoice('Form', !isText, switchToForm), renderChoice('TOML', isText, switchToText)];
+  session.switcher.replaceChildren(...choices);
   session.body.replaceChildren(...content.flat().filter(Boolean));
   resetReview(session);
 }
@@ -121,11 +123,12 @@ function showForm(session) {
 }
 
 function renderPlugin({ plugins }, kind, values, pointer) {
-  const plugin = plugins.find((each) => each.kind === kind && each.name === values?.plugin);
+  const plugin = plugins.find((each) => each.kind === PLUGIN_KINDS[kind] && each.name === values?.plugin);
   if (!plugin) return null;
   const isSecret = (name) => JSON.stringify(plugin.options.properties[name]).includes('"secret"');
   const names = Object.keys(plugin.options.properties ?? {});
-  const hidden = values.connection ? names.filter((name) => !(name in values) && (name === 'url' || isSecret(name))) : [];
+  const belongsToConnection = (name) => !(name in values) && (name === 'url' || isSecret(name));
+  const hidden = values.connection ? names.filter(belongsToConnection) : [];
   const link = values.connection && h('a', { href: `#/connections/${values.connection}` }, values.connection);
   return card(null,
     renderCardTitle(kind === 'sink' ? 'Destination' : 'Source', link && ['It uses the connection ', link, '.']),
@@ -148,8 +151,16 @@ async function reviewChange(session) {
   review.scrollIntoView({ block: 'nearest' });
 }
 
+function describeSetting(value) {
+  if (Array.isArray(value)) return value.map(describeSetting).join(typeof value[0] === 'object' ? '; ' : ', ');
+  if (value === null || typeof value !== 'object') return formatValue(value);
+  const { plugin, ...options } = value;
+  const pairs = Object.entries(options).map(([name, inner]) => `${name} ${describeSetting(inner)}`).join(', ');
+  return plugin ? `${plugin}: ${pairs}` : pairs;
+}
+
 function renderChangedValue(value) {
-  return value === null ? h('span.quiet', null, 'not set') : h('code', null, formatValue(value));
+  return value === null ? h('span.quiet', null, 'default') : h('code', null, describeSetting(value));
 }
 
 function renderPlan(plan, isOutdated, buttons) {
@@ -186,7 +197,8 @@ async function applyChange({ task }, { toml, plan }, runNow) {
     await ask('PUT', taskPath(task.id), toml, TOML, { 'If-Match': `"${plan.revision}"` });
   } catch (error) {
     if (error.status !== 412) throw error;
-    throw new Problem({ status: 412, detail: 'Someone has changed or run the task since your review. Review it again.' });
+    const detail = 'Someone has changed or run the task since your review. Review it again.';
+    throw new Problem({ status: 412, detail });
   }
   say('The task was changed.');
   location.hash = taskAddress(task);

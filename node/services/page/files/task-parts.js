@@ -36,8 +36,10 @@ export const renderCardTitle = (title, description, ...actions) =>
     h('div.actions', null, actions));
 
 /** Return what to call a stream. The only stream of a task has no name of its own. */
-export const nameStream = ({ spec: { source } }, name) =>
-  name || [source.table, source.collection, source.stream, source.path].find((at) => typeof at === 'string') || 'records';
+export function nameStream({ spec: { source } }, name) {
+  const names = [name, source.table, source.collection, source.stream, source.path, 'records'];
+  return names.find((each) => each && typeof each === 'string');
+}
 
 /** Read the latest comparison of a task. Resolves to null if it was never compared. */
 export const readComparison = (task, query = {}) => get(taskPath(task.id, 'diff'), { ...query, optional: true });
@@ -50,7 +52,8 @@ export async function reloadStream(task, stream) {
   const others = stream.name ? ' The other streams continue as usual.' : '';
   const question = `Reload ${label}? All its rows are read again and ${effect}.${others}`;
   if (!(await confirmed(question, `Reload ${label}`))) return;
-  await post(taskPath(task.id, 'run'), { full_refresh: true, streams: stream.name ? [escapePattern(stream.name)] : [] });
+  const streams = stream.name ? [escapePattern(stream.name)] : [];
+  await post(taskPath(task.id, 'run'), { full_refresh: true, streams });
   say(`The reload of ${label} has started.`);
 }
 

@@ -76,7 +76,7 @@ function renderRunTable(task, runs) {
   const rows = runs.slice(-MAX_RUNS).reverse().map((run) => ({
     key: run.id,
     cells: [
-      h('a', { href: taskAddress(task, 'runs', { run: run.id }) }, run.started_at ? localTime(run.started_at) : 'Waiting'),
+      h('a', { href: taskAddress(task, 'runs', { run: run.id }) }, localTime(run.started_at)),
       state(run.state),
       run.started_at ? duration(measureSeconds(run)) : '–',
       number(run.records.written),
@@ -141,7 +141,8 @@ function renderLane(task, runs, { place, ticks }, { title, measure, format }) {
 
 function describeRun(run) {
   const figures = `${count(run.records.read, 'row')} in ${duration(measureSeconds(run))}`;
-  return [formatExactTime(run.started_at), `${capitalize(run.state)}: ${figures}`, run.error].filter(Boolean).join('\n');
+  const lines = [formatExactTime(run.started_at), `${capitalize(run.state)}: ${figures}`, run.error];
+  return lines.filter(Boolean).join('\n');
 }
 
 function renderForecast({ records, seconds, learning }) {

@@ -17,7 +17,8 @@ export async function renderShards(task, run, nameNode) {
   const found = await get(taskPath(task.id, 'shards'), { run: run.id, by_state: true, limit: MAX_SHARDS });
   const shards = found.map((shard) => describeShard(shard, nameNode));
   const total = Object.values(run.shards).reduce((sum, some) => sum + some, 0);
-  const describePart = (shown) => total > shown && `${number(shown)} of ${count(total, 'shard')}, unfinished ones first.`;
+  const describePart = (shown) =>
+    total > shown && `${number(shown)} of ${count(total, 'shard')}, unfinished ones first.`;
   const explanation = 'A run is split into shards. Each bar is the last attempt of one.';
   return [
     card(null, renderCardTitle('Timeline', describePart(shards.length) || explanation), renderTimeline(run, shards)),

@@ -4,7 +4,9 @@ import { button } from './act.js';
 import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
-import { badge, capitalize, card, count, duration, facts, localTime, number, state, table, when } from './show.js';
+import {
+  badge, capitalize, card, count, duration, facts, lasting, localTime, number, state, table, when,
+} from './show.js';
 import { renderStreamOutcome } from './task-compare.js';
 import {
   nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
@@ -28,27 +30,29 @@ export async function renderStreams({ task, query, refresh }) {
   return [
     streams.length > 1 && h('a', { href: taskAddress(task, 'streams') }, '← All streams'),
     renderStream(task, chosen, comparison),
-    h('div.grid.top', null, renderSchema(task, chosen, refresh), renderSchemaChanges(chosen)),
+    renderSchemaChanges(chosen),
+    renderSchema(task, chosen, refresh),
   ];
 }
 
 /** Show a row for each stream. */
 export function renderStreamTable(task, streams, comparison) {
+  const hasCursors = streams.some((stream) => stream.cursor_field);
   const columns = [
     ['Stream'],
     ['State'],
     ['Rows written', 'number'],
     [task.changes ? 'Replication lag' : 'Data as of'],
-    !task.changes && ['Cursor', 'wide'],
+    hasCursors && ['Cursor', 'wide'],
     ['Schema', 'wide'],
     ['Last comparison', 'wide'],
     ['', 'number wide'],
   ];
-  const rows = streams.map((stream) => ({ key: stream.name, cells: listCells(task, stream, comparison) }));
+  const rows = streams.map((stream) => ({ key: stream.name, cells: listCells(task, stream, comparison, hasCursors) }));
   return table(columns.filter(Boolean), rows, 'The streams appear here when the first run has started.');
 }
 
-function listCells(task, stream, comparison) {
+function listCells(task, stream, comparison, hasCursors) {
   const address = taskAddress(task, 'streams', { name: stream.name });
   const remark = stream.error ?? stream.warnings[0];
   const changes = stream.schema_changes.length;
@@ -58,23 +62,32 @@ function listCells(task, stream, comparison) {
       remark && h('span.reason', { title: remark }, capitalize(remark)),
     ],
     [state(stream.state), stream.dead_letters > 0 && h('div', null, renderLetterLink(task, stream))],
-    [number(stream.rows), hasLastRun(stream) && h('small.below', null, `${number(stream.records.written)} in last run`)],
-    renderFreshness(stream),
-    ...(task.changes ? [] : [renderCursor(stream) ?? '–']),
+    renderRows(task, stream),
+    renderFreshness(task, stream),
+    ...(hasCursors ? [renderCursor(stream) ?? '–'] : []),
     h('a', { href: address }, changes ? count(changes, 'change') : 'Columns'),
     renderStreamOutcome(task, comparison, stream.name),
     renderReloadButton(task, stream, 'small'),
   ];
 }
 
-const hasLastRun = (stream) => stream.mode !== 'changes' && stream.rows !== null && stream.rows !== stream.records.written;
+/** Old runs are deleted, so the sum of a long-lived task says where it begins. */
+function renderRows(task, { rows, rows_since: since, records, mode }) {
+  const hasOtherRuns = mode !== 'changes' && records.written !== (rows ?? 0);
+  return [
+    h('span', { title: 'Since the last full load. A row that is written again counts again.' }, number(rows)),
+    task.pruned && since && mode !== 'full' && h('small.below', null, 'in the last ', lasting(since)),
+    hasOtherRuns && h('small.below', null, `${number(records.written)} in the latest run`),
+  ];
+}
 
 const renderLetterLink = (task, stream) =>
   h('a.below', { href: taskAddress(task, 'dead-letters') }, count(stream.dead_letters, 'dead letter'));
 
-function renderFreshness(stream) {
+function renderFreshness(task, stream) {
   if (stream.lag_s !== null) return stream.lag_s < 1 ? 'under 1 s' : duration(stream.lag_s);
-  return stream.copied_at ? when(stream.copied_at) : h('span.quiet', null, 'not copied yet');
+  if (stream.copied_at) return when(stream.copied_at);
+  return h('span.quiet', null, task.pruned || task.changes ? 'not current' : 'not copied yet');
 }
 
 function renderCursor({ cursor, cursor_field: field }) {
@@ -97,7 +110,7 @@ function renderStream(task, stream, comparison) {
     facts([
       ['Rows written', [number(stream.rows), since]],
       ['In the last run', stream.mode !== 'changes' && count(stream.records.written, 'row')],
-      [task.changes ? 'Replication lag' : 'Data as of', renderFreshness(stream)],
+      [task.changes ? 'Replication lag' : 'Data as of', renderFreshness(task, stream)],
       ['Cursor', renderCursor(stream)],
       ['Reads', READ_MODES[stream.mode]],
       ['Writes', [...new Set(stream.write_modes)].map((mode) => WRITE_MODES[mode] ?? mode).join(', ')],
@@ -143,7 +156,7 @@ function renderSampledColumns(stream, { fields, columns, streams }) {
 }
 
 function renderColumns(stream, types, storedTypes) {
-  const renderType = (type) => (type ? h('code', null, type) : '–');
+  const renderType = (type) => (type ? h('code.type', null, type) : '–');
   const rows = Object.entries(types).map(([name, type]) => ({
     key: name,
     cells: [
@@ -153,7 +166,8 @@ function renderColumns(stream, types, storedTypes) {
     ],
   }));
   const columns = [['Column'], ['Type'], ...storedTypes.map(() => ['Stored as'])];
-  return table(columns, rows, 'No run has recorded the columns. An operator can read them from the source.');
+  const reader = hasRole('operator') ? 'They are read' : 'An operator can read them';
+  return table(columns, rows, `The runs have not recorded the columns. ${reader} from the source.`);
 }
 
 function renderSchemaChanges({ schema_changes: changes }) {

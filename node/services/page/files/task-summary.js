@@ -11,7 +11,7 @@ import { renderRunCharts, renderRunFacts } from './task-runs.js';
 import { renderStreamTable } from './task-streams.js';
 
 const MAX_STREAMS = 12;
-const MODES = { full: 'Everything, in each run', incremental: 'New and changed rows', range: 'A range of values' };
+const MODES = { full: 'All rows in each run', incremental: 'New and changed rows', range: 'A range of values' };
 
 /** Show the summary of a task. */
 export async function renderSummary({ task, nameNode }) {
@@ -49,7 +49,7 @@ function renderNotices(task, why, comparison) {
     anomalies && h('p.notice', null,
       `The last run was unusual: ${anomalies}.`, hasRole('operator') && normalButton(task.id, task.run.id)),
     [...new Set(task.warnings)].map((warning) => h('p.notice', null, renderSentence(warning))),
-  ].map((notice) => notice || null);
+  ];
 }
 
 function renderFailure(task, why) {
@@ -74,7 +74,9 @@ function renderStreamsCard(task, streams, comparison) {
   const first = streams.toSorted((one, other) => needsAttention(other) - needsAttention(one)).slice(0, MAX_STREAMS);
   const isCut = streams.length > MAX_STREAMS;
   const all = isCut && h('a', { href: taskAddress(task, 'streams') }, `Show all ${count(streams.length, 'stream')}`);
-  return card(null, renderCardTitle('Streams', null, all), renderStreamTable(task, isCut ? first : streams, comparison));
+  return card(null,
+    renderCardTitle('Streams', null, all),
+    renderStreamTable(task, isCut ? first : streams, comparison));
 }
 
 function renderLatestRun(task) {

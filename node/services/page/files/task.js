@@ -66,7 +66,8 @@ function renderButtons(current) {
   const act = (action, label, kind) => button(label, () => control(action, [current.id]), { kind });
   const edit = h('a.button', { href: taskAddress(current, 'edit') }, 'Edit');
   if (hasEnded(current)) {
-    return [current.state !== 'succeeded' && act('retry', 'Retry', 'primary'), act('run', 'Run again'), edit];
+    const canRetry = current.state === 'partial' ? Boolean(current.last_error) : current.state !== 'succeeded';
+    return [canRetry && act('retry', 'Retry', 'primary'), act('run', 'Run again'), edit];
   }
   const isWaiting = current.state === 'scheduled';
   const hasFailed = isWaiting && current.last_run === 'failed';

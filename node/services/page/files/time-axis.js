@@ -27,7 +27,8 @@ function chooseStep(start, end) {
 function formatClock(instant, step) {
   const date = new Date(instant);
   const isMidnight = date.getHours() === 0 && date.getMinutes() === 0;
-  if (step >= DAY || (step >= HOUR && isMidnight)) return date.toLocaleDateString([], { month: 'short', day: 'numeric' });
+  const showsDay = step >= DAY || (step >= HOUR && isMidnight);
+  if (showsDay) return date.toLocaleDateString([], { month: 'short', day: 'numeric' });
   return date.toLocaleTimeString([], { timeStyle: step < MINUTE ? 'medium' : 'short' });
 }
 
