@@ -55,7 +55,7 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
             raise ValueError(f"from is {low!r:.100}, but values of {section.field} are like {section.from_!r}")
         ordering.split_range(low, high, section.step)
     except ValueError as error:
-        raise build_refusal(422, "range", str(error)) from None
+        raise build_refusal(409, "range", str(error)) from None
     chosen = ordering.from_sort_key(start), ordering.from_sort_key(end)
     covered = [(part[0], part[1]) for part in reader.compute_coverage().covered]
     if start == end or not find_gaps([chosen], covered, ordering.to_sort_key):

@@ -592,12 +592,12 @@ def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
         try:
             record = msgspec.json.decode(str(correction["json"]))
         except (ValueError, RecursionError) as error:
-            raise build_refusal(422, "letter", f"`json` of {correction['id']} is not valid: {error}") from None
+            raise build_refusal(409, "letter", f"`json` of {correction['id']} is not valid: {error}") from None
     if fields is None:
         return record
     if not (isinstance(record, dict) and isinstance(fields, dict)) or record.keys() == {"truncated", "bytes"}:
         detail = f"`set` and the record of {correction['id']} must both have fields"
-        raise build_refusal(422, "letter", f"{detail}; send the whole corrected `record` instead")
+        raise build_refusal(409, "letter", f"{detail}; send the whole corrected `record` instead")
     return record | fields
 
 

@@ -34,8 +34,9 @@ class TaskEdits:
     )  # fmt: skip
     async def plan_edit(self, request: web.Request, task: PathTask, caller: Caller) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
+        task_file = decode_task(request, await read_body(request))
         current = await self._replicas.read_about(task, ReadTask)
-        checked = await self._submits.check_replacement(decode_task(request, await read_body(request)), caller.tenant)
+        checked = await self._submits.check_replacement(task_file, caller.tenant)
         before, after = msgspec.convert(current.spec, TaskSpec), decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
             raise build_refusal(409, "identity", OTHER_IDENTITY)
