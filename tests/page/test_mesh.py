@@ -131,7 +131,7 @@ async def answer_alerts(tab: BrowserTab) -> None:
     await click_through(tab, ("Silence", "For how long"), ("Silence it", "End now"))
     await click_through(tab, ("That was normal", "Runs like this one"))
     await tab.visit("#/tasks/orders/log")
-    await tab.wait_for_text("a run was marked as normal")
+    await tab.wait_for_text("A run was marked as normal")
 
 
 async def repair_failed_tasks(tab: BrowserTab, root: Path) -> None:

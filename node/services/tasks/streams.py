@@ -102,7 +102,9 @@ def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[Stream
     detail = StreamDetail(**msgspec.structs.asdict(status), columns=_find_columns(reader, status.name))
     detail.dead_letters = status.dead_letters if status.name else len(merge.collect_letter_ids(reader.facts))
     changes = {(at.load, text): at.run for at in reversed(runs) for text in at.schema_changes}
-    detail.schema_changes = [LogEntry(run.started_at or "", text.removeprefix(f"{status.name}: ")) for (_, text), run in changes.items()]
+    detail.schema_changes = [
+        LogEntry(run.started_at or "", text.removeprefix(f"{status.name}: ")) for (_, text), run in changes.items()
+    ]
     published = [at for at in runs if at.is_published]
     loads = [at for at in published if at.run.id not in reader.live_task.replay_runs]
     if not loads:

@@ -83,7 +83,8 @@ function renderGroup(task, group, letters, footer = renderMoreLink(task, group, 
   const title = h('span.task-name', null,
     h('span', null, nameStream(task, group.stream), group.column && [h('span.quiet', null, ' › '), group.column]),
     state('warning', count(group.count, 'record')));
-  const origin = [`Rejected by the ${group.step.replace(/^sink .*/, 'destination')}, last `, when(group.last_at), '.'];
+  const step = group.step.replace(/^sink .*/, 'destination');
+  const origin = [`Rejected by the ${step}${group.count > 1 ? ', most recently' : ''} `, when(group.last_at), '.'];
   return h('section.card', { 'data-key': group.cause },
     renderCardTitle(title, origin, renderGroupButtons(task, group)),
     h('p.letter-reason', null, renderSentence(group.reason)),

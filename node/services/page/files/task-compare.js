@@ -133,7 +133,7 @@ function renderStreamResults(task, comparison) {
     ],
   }));
   const counts = ['Missing', 'Extra', 'Changed'].map((title) => [title, 'number wide']);
-  return table([['Stream'], ['Result'], ['In the source', 'number'], ['In the copy', 'number'], ...counts], rows);
+  return table([['Stream'], ['Result'], ['Source', 'number'], ['Copy', 'number'], ...counts], rows);
 }
 
 function renderDifferences(task, comparison) {

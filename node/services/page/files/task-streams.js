@@ -77,7 +77,7 @@ function renderRows(task, { rows, rows_since: since, records, mode }) {
   return [
     h('span', { title: 'Since the last full load. A row that is written again counts again.' }, number(rows)),
     task.pruned && since && mode !== 'full' && h('small.below', null, 'in the last ', lasting(since)),
-    hasOtherRuns && h('small.below', null, `${number(records.written)} in the latest run`),
+    hasOtherRuns && h('small.below', null, `${number(records.written)} in last run`),
   ];
 }
 

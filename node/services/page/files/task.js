@@ -87,7 +87,7 @@ async function renderLog({ task: current }) {
     key: entries.length - index,
     cells: [
       at ? localTime(at) : 'Now',
-      [level !== 'info' && [state(level === 'error' ? 'failed' : level, level), ' '], prose(hideRunIds(text))],
+      [level !== 'info' && [state(level === 'error' ? 'failed' : level, level), ' '], prose(capitalize(hideRunIds(text)))],
       node,
     ],
   }));

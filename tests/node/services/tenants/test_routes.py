@@ -84,7 +84,7 @@ async def test_no_operation_shows_or_changes_anything_of_another_tenant(
 ) -> None:
     ids = [task.id for task in both.tasks]
     query = {"all": "true"} if route.path.startswith("/v1/tasks:") else {}
-    body = SMALL_TASK if route.name in ("replace_task", "create_task", "plan_task", "try_task") else None
+    body = SMALL_TASK if route.name in ("replace_task", "create_task", "plan_task", "plan_edit", "try_task") else None
     body = {"cursor": 1} if route.name == "set_state" else body
     body = {"from": 0, "to": 1} if route.name == "backfill_task" else body
     for ref in ("x", *ids, ids[0][:-5]) if "{id}" in route.path else ("x",):
