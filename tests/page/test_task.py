@@ -104,7 +104,11 @@ async def mesh_with_shop(tmp_path_factory: pytest.TempPathFactory, postgresql_lo
         for name, database in (("shop", source), ("warehouse", copy)):
             await client.add_connection(name, database.url)
         shop = Shop(mesh.nodes[0].url, client, tab, source, copy)
-        incremental = {"mode": "incremental", "incremental": {"field": "updated_at"}, "schedule": "0 6 29 2 *"}
+        incremental: dict[str, Any] = {
+            "mode": "incremental",
+            "incremental": {"field": "updated_at"},
+            "schedule": "0 6 29 2 *",
+        }
         await client.submit_task(make_task("shop", None, **incremental))
         await shop.run("shop")
         await tab.sign_in(shop.url, client)
