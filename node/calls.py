@@ -25,6 +25,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, 
 
 import msgspec
 
+from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
 from collect_node.schema.tasks import Finding, Task
 from node.problems import build_refusal
@@ -161,6 +162,12 @@ class VerifyMirror(Call[MirrorFindings], name="verify-store"):
 
 class ListConcerns(Call[list[Concern]], name="concerns"):
     """Alerts -> cluster: list what is wrong with members and copies."""
+
+
+class ListTaskProblems(Call[list[AlertGroup] | None], name="task-problems"):
+    """Cluster -> alerts: list what the last scan of this node's tasks has found; None before the first scan."""
+
+    tenant: str | None
 
 
 class ListLaggingTasks(Call[list[TaskLag]], name="behind"):

@@ -9,7 +9,7 @@ import msgspec
 
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
-from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, Task
+from collect_node.schema.tasks import NO_NODE, TASK_STATES, Endpoint, ForecastRange, Shard, StreamStatus, Task
 
 Screen = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
@@ -144,6 +144,18 @@ class TaskRow(NamedTuple):
     steward: str
     note: str
     trouble: str
+    source: str = "-"
+    sink: str = "-"
+
+
+class StreamRow(NamedTuple):
+    name: str
+    state: str
+    mode: str
+    key: str
+    cursor: str
+    records: str
+    note: str
 
 
 class ShardRow(NamedTuple):
@@ -287,7 +299,6 @@ def _make_sort_key(task: Task, sort: str) -> Any:
 
 def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     run = task.run
-    letters = f"dead letters: {task.dead_letters:,}" if task.dead_letters else ""
     return TaskRow(
         id=task.id,
         name=task.name or task.id,
@@ -304,13 +315,40 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
                 None,
                 (
                     format_change_lag(task),
-                    letters,
+                    _format_dead_letters(task.dead_letters),
                     _format_task_remark(task) or task.reason or (run.error if run else None),
                 ),
             )
         ),
         trouble=_classify_task_trouble(task),
+        source=format_endpoint(task.source) if task.source else "-",
+        sink=", ".join(map(format_endpoint, task.sinks)) or "-",
     )
+
+
+def format_endpoint(endpoint: Endpoint) -> str:
+    return " ".join(filter(None, (endpoint.system, endpoint.place, endpoint.objects)))
+
+
+def build_stream_rows(streams: Iterable[StreamStatus]) -> list[StreamRow]:
+    """Return a row for each stream, those with a problem first."""
+    rows = [
+        StreamRow(
+            name=stream.name or "(all)",
+            state=stream.state,
+            mode=stream.mode or "-",
+            key=", ".join(stream.key) or "-",
+            cursor=f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-",
+            records=format_number(stream.records.written),
+            note="; ".join(filter(None, (stream.error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
+        )
+        for stream in streams
+    ]
+    return sorted(rows, key=lambda row: (not row.note, row.name))
+
+
+def _format_dead_letters(count: int) -> str:
+    return f"dead letters: {count:,}" if count else ""
 
 
 def format_change_lag(task: Task) -> str:

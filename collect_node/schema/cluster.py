@@ -4,6 +4,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from collect_node.schema.alerts import AlertGroup
+
 NODE_ROLES = ("api", "collect", "store")
 
 
@@ -153,13 +155,50 @@ class Cluster(msgspec.Struct, kw_only=True):
 
 class MeshOverview(Cluster, kw_only=True):
     """The mesh and its recent past. `history`: records per second on all nodes together, oldest first, one value every
-    `history_step` seconds. `role`: the role of your token.
+    `history_step` seconds.
+
+    - `role`: the role of your token.
+    - `problems`: what the latest scan of all tasks has found, by node and cause. Besides the causes of alerts, it has
+      those that raise none: the rules "stopped" (streams), "warning" (of the last run), and "diff" for a requested
+      comparison.
+    - `scanned`: every live node has scanned its tasks and has answered, so `problems` is complete.
     """
 
     behind: list[TaskLag] = []
     history: list[float]
     history_step: float
     role: str | None = None
+    problems: list[AlertGroup] = []
+    scanned: bool = False
+
+
+MAX_TASK_EXAMPLES = 8
+
+
+class WorkShare(msgspec.Struct):
+    """Some `slots`, which are the partitions of all tasks, with the number of unfinished or scheduled `tasks` in them.
+
+    `examples` names up to eight of those tasks.
+    """
+
+    slots: int = 0
+    tasks: int = 0
+    examples: list[str] = []
+
+
+class NodePlacement(msgspec.Struct, kw_only=True):
+    """The `work` that the `node` with this id schedules.
+
+    - `moves_to`: node id -> the part that this node would take over if the `node` died now.
+    - `stranded`: the part that no other node could take over.
+    - `taken_from`: id of a dead node -> the part that belongs to it, and that the `node` has taken over.
+    """
+
+    node: str
+    work: WorkShare = msgspec.field(default_factory=WorkShare)
+    moves_to: dict[str, WorkShare] = {}
+    stranded: WorkShare = msgspec.field(default_factory=WorkShare)
+    taken_from: dict[str, WorkShare] = {}
 
 
 class Health(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -194,7 +233,8 @@ class SettingValue(msgspec.Struct, kw_only=True):
     """A setting of the mesh, with its current `value`. A `key` that ends with `.*` stands for a family of keys.
 
     `revision`, `who` and `at` describe the last change, and are null if the default applies. A temporary change is
-    undone at `until`.
+    undone at `until`. `title` is its name for people, and `schema` the JSON Schema of its value. The title of a
+    number's schema gives its unit: "duration" is in seconds, "size" in bytes, and "rate" per second.
     """
 
     key: str
@@ -205,6 +245,8 @@ class SettingValue(msgspec.Struct, kw_only=True):
     who: str | None = None
     at: str | None = None
     until: str | None = None
+    title: str = ""
+    schema: dict[str, Any] = {}
 
 
 class NodeRevision(msgspec.Struct, kw_only=True):

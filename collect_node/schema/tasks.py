@@ -156,6 +156,31 @@ class ChangeStatus(msgspec.Struct, kw_only=True):
     dead_letters: dict[str, int] = {}
 
 
+class Endpoint(msgspec.Struct, kw_only=True):
+    """A source or sink in a few words, for lists.
+
+    - `system`: what it is, such as "PostgreSQL" or "Parquet".
+    - `place`: the name of its connection, or else its host and database, or its path. It has no credentials.
+    - `objects`: the tables, collections or queues, if the task names them.
+    """
+
+    plugin: str
+    system: str
+    place: str = ""
+    objects: str = ""
+
+
+MAX_RECENT_RUNS = 12
+
+
+class RunOutcome(msgspec.Struct):
+    """How a run has ended, when, and how many records it has written."""
+
+    state: str
+    finished_at: str
+    written: int
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
@@ -170,6 +195,8 @@ class Task(msgspec.Struct, kw_only=True):
     - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
     - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
+    - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
+    - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
     """
 
     id: str
@@ -200,6 +227,9 @@ class Task(msgspec.Struct, kw_only=True):
     streams: list[StreamStatus] = []
     started_run: str | None = None
     changes: ChangeStatus | None = None
+    source: Endpoint | None = None
+    sinks: list[Endpoint] = []
+    recent_runs: list[RunOutcome] = []
 
 
 def explain_reload(ref: str) -> str:

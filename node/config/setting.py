@@ -27,7 +27,7 @@ class Setting(Generic[T_co]):
 
     `shape`: the msgspec type of a value. Values that depend on each other belong in one struct, because the two sides
     of a network partition may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins
-    see the value.
+    see the value. `title`: its name on the web page.
     """
 
     key: str
@@ -36,6 +36,7 @@ class Setting(Generic[T_co]):
     about: str
     check: Callable[[Any], object] | None = None
     private: bool = False
+    title: str = ""
 
     @property
     def prefix(self) -> str:
@@ -92,6 +93,6 @@ TENANTS: Setting[TenantPolicy | None] = Setting(
     TenantPolicy,
     None,
     "The weight, quotas and grants of a tenant. Change them with `collect tenant set`.",
-    check=_check_tenant_policy,
+    check=_check_tenant_policy, title='Tenant',
 )
 """Each tenant is a setting, so its changes have a history and merge like any other."""

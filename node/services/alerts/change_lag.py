@@ -79,6 +79,7 @@ class ChangeWatcher:
                 changes = ChangeStatus(lag_s=(now_ms - began_ms) / 1000, retained_bytes=size.retained if size else None)
             if changes is not None:
                 yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
+                yield from _find_stopped_tables(task, changes)
 
     async def run(self) -> None:
         while True:
@@ -90,6 +91,13 @@ class ChangeWatcher:
                 slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""
                 with contextlib.suppress(NoAnswer, Refused):  # the source is down; the lag in seconds grows anyway
                     self._core.slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
+
+
+def _find_stopped_tables(task: LiveTask, changes: ChangeStatus) -> Iterator[Symptom]:
+    """Report stopped tables for the overview. The source raises the alert about them."""
+    if text := "; ".join(f"{table.name}: {table.reason}" for table in changes.tables if table.state == "stopped"):
+        example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
+        yield Symptom(task.tenant, "stopped", "streams have stopped", example, "critical", alerts=False)
 
 
 def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit: float) -> Iterator[Symptom]:

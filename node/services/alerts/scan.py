@@ -40,13 +40,14 @@ RECENT_END_MS = 86_400_000
 
 
 class SymptomScanner:
-    """`groups`: the result of the last scan; None before the first."""
+    """`groups`: the result of the last scan; None before the first. `notices`: its findings that raise no alert."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host, self._core = host, host.core
         self.raised, self.stalls = PluginAlerts(host), StallDetector(host)
         self.changes = ChangeWatcher(host)
         self.groups: list[AlertGroup] | None = None
+        self.notices: list[AlertGroup] = []
         self._lagging: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
         """Slot -> the state in which it was read, and the symptoms of its tasks that have ended."""
@@ -60,7 +61,9 @@ class SymptomScanner:
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
                 spent, began = spent + took, time.thread_time()
-        self.groups = group_symptoms([*all_symptoms, *self.changes.list_symptoms()], silences)
+        all_symptoms += self.changes.list_symptoms()
+        self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
+        self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
 
     def list_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:

@@ -9,7 +9,7 @@ from structlog import get_logger
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from node.calls import ListLaggingTasks, handles
+from node.calls import ListLaggingTasks, ListTaskProblems, handles
 from node.service import Metric, Service, ServiceHost
 from node.services.alerts.lifecycle import limit_causes
 from node.services.alerts.messages import to_concern
@@ -62,6 +62,13 @@ class AlertService(Service):
     @handles
     async def _list_lagging_tasks(self, call: ListLaggingTasks) -> list[TaskLag]:
         return self._scan.list_lagging_tasks(call.tenant)
+
+    @handles
+    async def _list_task_problems(self, call: ListTaskProblems) -> list[AlertGroup] | None:
+        if self._scan.groups is None:
+            return None
+        groups = [group for group in (*self._scan.groups, *self._scan.notices) if call.tenant in (None, group.tenant)]
+        return list(limit_causes((group for group in groups if group.examples[0].task), ()).values())
 
     async def run(self) -> None:
         try:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.change_view import find_change_position
 from node.core.forecast.past_runs import DEADLINE_MISSED
@@ -26,7 +27,10 @@ FAILED_SHARE_RUNS = 20
 
 
 class Symptom(NamedTuple):
-    """`weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for."""
+    """`weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for.
+
+    Without `alerts`, it only appears in the overview.
+    """
 
     tenant: str | None
     rule: str
@@ -35,6 +39,7 @@ class Symptom(NamedTuple):
     severity: Severity = "warning"
     weight: float = 0.0
     tasks: int = 1
+    alerts: bool = True
 
 
 @lru_cache(maxsize=1024)
@@ -47,6 +52,15 @@ def _find_stream_failures(task: LiveTask) -> str:
     replays = task.replay_runs
     last = next((run.fact for name, run in reversed(task.past.recent.items()) if name not in replays), None)
     return last.error if last is not None and last.state == "partial" else ""
+
+
+def _list_run_warnings(task: LiveTask) -> list[str]:
+    """List the warnings of the last run, and the values that it has not stored exactly."""
+    if (last := next(reversed(task.past.recent.values()), None)) is None:
+        return []
+    totals = last.fact.totals
+    changed = (f"{format_count(count, 'value')} not stored exactly: {why}" for why, (count, _, _) in totals.changed.items())
+    return [*totals.warnings, *changed]
 
 
 def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
@@ -64,6 +78,8 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         remedy = f"remove the cause, then run `collect task resume {task.id}`"
         cause = "quarantined after repeated hangs or crashes of its worker"
         yield build_symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
+    if not task.desired.deleted:
+        yield from (build_symptom("warning", normalize_error(text), text)._replace(alerts=False) for text in _list_run_warnings(task))
     if task.desired.deleted or task.desired.paused or (task.effective.starts_itself and not task.recurring):
         return
     runs = list(task.past.recent.values())
@@ -88,9 +104,12 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
 
 
 def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
-    """Report the last scheduled comparison of a task, unless it found the copy equal. Keys are left out."""
+    """Report the last comparison of a task, unless it found the copy equal. Keys are left out.
+
+    Only a scheduled comparison raises alerts. A requested one is reported only if rows differ.
+    """
     runs = [run.fact for run in companion.past.recent.values() if run.fact.state != "cancelled"]
-    if not (companion.recurring and runs) or companion.desired.deleted:
+    if not runs or companion.desired.deleted:
         return
     comparison, last = read_comparison(companion.effective.spec), runs[-1]
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
@@ -101,7 +120,9 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     for cause, texts in findings.items():
         text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
         example = AlertExample(comparison.name or comparison.task, text, comparison.task)
-        yield Symptom(companion.tenant, "diff", cause, example, "critical" if cause == DIFFERENT else "warning")
+        severity: Severity = "critical" if cause == DIFFERENT else "warning"
+        if companion.recurring or cause == DIFFERENT:
+            yield Symptom(companion.tenant, "diff", cause, example, severity, alerts=companion.recurring)
 
 
 def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:

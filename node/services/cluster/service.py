@@ -9,6 +9,8 @@ from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOvervie
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
+from node.calls import ListTaskProblems
+from node.services.cluster.placement import PlacementReport
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
@@ -27,7 +29,7 @@ class ClusterService(Service):
         super().__init__(host)
         self._nodes = NodeControl(host)
         self._tenants = TenantView(host, self._nodes.overview)
-        self.parts = (self._nodes, self._nodes.overview, self._tenants)
+        self.parts = (self._nodes, self._nodes.overview, self._tenants, PlacementReport(host))
         if "api" not in host.config.node.roles:
             self.guards = (self._refuse_all_but_probes,)
 
@@ -57,10 +59,14 @@ class ClusterService(Service):
 
     @get("/v1/overview", role="viewer", scope="tenant")
     async def read_overview(self, caller: Caller) -> MeshOverview:
-        """Get the same as /v1/cluster, plus ten minutes of records per second and the tasks furthest behind."""
+        """Get the same as /v1/cluster, plus recent throughput, the problems of tasks, and those furthest behind."""
         mesh = self._nodes.overview
         reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
-        overview, lagging = await asyncio.gather(reading, mesh.fetch_lagging_tasks(caller.tenant))
+        overview, lagging, problems = await asyncio.gather(
+            reading, mesh.fetch_lagging_tasks(caller.tenant), self.host.ask_live_nodes(ListTaskProblems(caller.tenant))
+        )
+        overview.problems = [group for groups in problems.values() for group in groups or ()]
+        overview.scanned = None not in problems.values()
         overview.behind, overview.role = lagging, caller.role
         return overview
 

@@ -1,11 +1,13 @@
 """What a caller sees of the settings and their history."""
 
+import functools
 from typing import Any
 
 import msgspec
 
 from collect_node.schema.cluster import SettingChange, SettingRevision, SettingValue
 from gossip.identity import NodeId
+from node.config.setting import Setting
 from node.core.task_view import format_timestamp
 from node.problems import build_refusal
 from node.security.revisions import MAX_HISTORY, UNSET, Revision, SettingConflict, find_revision_conflicts
@@ -39,6 +41,8 @@ class SettingsView:
         setting = self._settings.declared.get(key) or self._settings.find_setting(key)
         default = _expand_defaults(setting.default) if setting else None
         result = SettingValue(key=key, value=default, default=default, about=setting.about if setting else UNKNOWN)
+        if setting:
+            result.title, result.schema = setting.title, _build_schema(setting)
         if revision := self._find_revision(key):
             result.value, result.revision = self._decode_or_mask_value(key, revision.edits[key].value), revision.number
             result.who, result.at = revision.who, format_timestamp(revision.at_ms)
@@ -91,6 +95,11 @@ class SettingsView:
     def _get_node_name(self, revision: Revision) -> str:
         entry = self._roster.get_entry(NodeId(revision.node))
         return entry.name if entry and entry.name else revision.node
+
+
+@functools.cache
+def _build_schema(setting: Setting[Any]) -> dict[str, Any]:
+    return msgspec.json.schema(setting.shape)
 
 
 def _format_expiry(revision: Revision) -> str | None:

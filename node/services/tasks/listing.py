@@ -31,6 +31,7 @@ from node.runtime.compaction import Compactor
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
 from node.spec.companions import is_companion_name
+from node.spec.endpoints import add_endpoints
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
 from state import merge
@@ -146,6 +147,8 @@ class TaskLists:
             page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
         else:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
+        for task in page.items:
+            add_endpoints(task)
         if not wants_ndjson(request):
             return respond_json(page)
         answer = respond_list(request, page.items)
@@ -313,7 +316,7 @@ class SlotSearch:
             reader = TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
-            yield reader.describe_task() if wanted else None
+            yield _describe_listed_task(reader) if wanted else None
 
     def _select_candidate_tasks(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
         """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
@@ -371,6 +374,12 @@ async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_exami
         if len(tasks) == max_tasks or count == max_examined:
             return tasks, True
     return tasks, False
+
+
+def _describe_listed_task(reader: TaskReader) -> Task:
+    task = reader.describe_task()
+    task.recent_runs = reader.list_recent_outcomes()
+    return task
 
 
 def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:

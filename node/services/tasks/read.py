@@ -42,6 +42,7 @@ from node.core.stream_view import describe_with_streams
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.execution.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
+from node.spec.endpoints import add_endpoints
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
 from node.services.tasks.letter_causes import explain_letters, group_letters
@@ -156,6 +157,7 @@ class TaskReads:
         """Read a task from a replica, and add this node's warnings about it."""
         task = await self._replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
         task.warnings += self._roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
+        add_endpoints(task)
         return task
 
     @get("/v1/tasks/{id}/runs", answer_media=(JSON, NDJSON), **READ_TASK)

@@ -1,0 +1,109 @@
+"""/v1/placement: which node schedules which tasks, where they go if it dies, and what it took over from dead nodes.
+
+Each node answers for the slots that it stewards, with the ranking that a takeover follows; see `sharding.ownership`.
+"""
+
+import asyncio
+from collections import defaultdict
+from functools import lru_cache
+
+from collect_node.schema.cluster import MAX_TASK_EXAMPLES, NodePlacement, WorkShare
+from gossip.identity import NodeId
+from gossip.member import MemberState
+from node.api.context import Caller
+from node.api.route import get
+from node.calls import Call, handles
+from node.service import ServiceHost
+from node.spec.companions import is_companion_name
+from sharding.placement import Candidate, Placement
+from sharding.slots import get_region, make_slot
+
+SLOTS_PER_YIELD = 256
+
+
+class ReadPlacement(Call[NodePlacement], name="placement"):
+    """Any node -> all nodes: report the slots that you steward. `tenant`: count only its tasks."""
+
+    tenant: str | None
+
+
+class PlacementReport:
+    tag = "mesh"
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host, self._core = host, host.core
+
+    @get("/v1/placement", role="viewer", scope="tenant")
+    async def read_placement(self, caller: Caller) -> list[NodePlacement]:
+        """List the work of each live node, where it would move if the node died, and what came from dead nodes."""
+        answers = await self._host.ask_live_nodes(ReadPlacement(caller.tenant))
+        return [answer for _, answer in sorted(answers.items()) if answer]
+
+    @handles
+    async def _report_placement(self, call: ReadPlacement) -> NodePlacement:
+        result, with_dead = NodePlacement(node=self._core.me), self._include_dead_nodes()
+        queued = defaultdict[int, int](int)
+        for (slot, _), groups in self._core.scheduler.bulk.items():
+            queued[slot] += sum(len(group) for group in groups if call.tenant in (None, group.tenant))
+        for count, slot in enumerate(self._list_own_slots(), 1):
+            names, heir = self._list_task_names(slot, call.tenant), self._find_heir(slot)
+            shares = [result.work, result.moves_to.setdefault(heir, WorkShare()) if heir else result.stranded]
+            if (origin := self._find_dead_origin(slot, with_dead)) is not None:
+                shares.append(result.taken_from.setdefault(origin, WorkShare()))
+            for share in shares:
+                share.slots += 1
+                share.tasks += len(names) + queued[slot]
+                share.examples += names[: MAX_TASK_EXAMPLES - len(share.examples)]
+            if count % SLOTS_PER_YIELD == 0:
+                await asyncio.sleep(0)
+        return result
+
+    def _list_own_slots(self) -> list[int]:
+        regions = {member.meta.region for member in self._core.ownership.members.values()}
+        return [
+            make_slot(region, number)
+            for region in sorted(regions)
+            for number, steward in enumerate(self._core.list_region_stewards(region))
+            if steward == self._core.me
+        ]
+
+    def _list_task_names(self, slot: int, tenant: str | None) -> list[str]:
+        tasks = self._core.scheduler.tasks
+        return [
+            task.group.name or str(task.id)
+            for task in map(tasks.__getitem__, tasks.list_slot_keys(slot))
+            if tenant in (None, task.tenant) and not task.desired.deleted and not is_companion_name(task.group.name)
+        ]
+
+    def _find_heir(self, slot: int) -> NodeId | None:
+        """Find the node that would steward the slot without this one. Another region helps only a dead region."""
+        ownership, me = self._core.ownership, self._core.me
+        heirs = [node for node in ownership.placement.get_replicas(slot) if node != me]
+        heir = next(filter(ownership.is_node_ready, heirs), None)
+        if heir is not None:
+            return heir
+        if any(ownership.members[node].meta.region == get_region(slot) for node in ownership.get_live_nodes() - {me}):
+            return None
+        copy = ownership.placement.get_remote_copy(slot)
+        return copy if copy is not None and copy != me and ownership.is_node_ready(copy) else None
+
+    def _include_dead_nodes(self) -> Placement | None:
+        """Return the placement as it would be if the dead members were alive; None if no member is dead."""
+        ownership = self._core.ownership
+        dead = {
+            Candidate(node, member.meta.weight, member.meta.zone, member.meta.region)
+            for node, member in ownership.members.items()
+            if member.state is MemberState.DEAD
+        }
+        candidates = {candidate.id: candidate for candidate in (*dead, *ownership.placement.candidates)}
+        return _build_placement(frozenset(candidates.values()), ownership.placement.slots) if dead else None
+
+    def _find_dead_origin(self, slot: int, with_dead: Placement | None) -> NodeId | None:
+        first = next(iter(with_dead.get_replicas(slot)), None) if with_dead else None
+        member = self._core.ownership.members.get(first) if first else None
+        return first if member is not None and member.state is MemberState.DEAD else None
+
+
+@lru_cache(maxsize=1)
+def _build_placement(candidates: frozenset[Candidate], slots: int) -> Placement:
+    return Placement(candidates, replicas=1, slots=slots)
