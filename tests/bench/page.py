@@ -13,7 +13,7 @@ from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 TASKS, BATCH = 1_000_000, 20_000
 LINE = encode({"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}) + b"\n"
-VIEWS = {"": "Why tasks failed", "tasks": "Next page", "nodes": "Drain", "alerts": "Receivers"}
+VIEWS = {"": "Differ from source", "tasks": "Next page", "mesh": "Drain", "alerts": "Receivers"}
 
 
 async def main(folder: Path) -> None:

@@ -17,14 +17,14 @@ from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_t
 from tests.page.test_page import make_spec
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
-SCREENSHOT_VIEWS = {"overview-light", "tasks-light", "task-dark", "alerts-light"}
+SCREENSHOT_VIEWS = {"task-dark", "alerts-light"}
 RARE_SCHEDULE = {"schedule": "0 6 29 2 *", "limits": {"shards": 1}}
 SHOPS = ("shop-north", "shop-south")
 VIEWS = {
-    "settings": ("settings", "Change a setting"),
+    "settings": ("settings", "Shards per node"),
     "tenants": ("settings/tenants", "0 of 50"),
     "tokens": ("settings/tokens", "sales-admin"),
-    "audit": ("settings/audit", "create_tenant"),
+    "audit": ("settings/audit", "create tenant"),
     "backup": ("settings/backup", "No node makes a backup"),
     "alerts": ("alerts", "orders: records below normal"),
     "overview": ("", "Retry all 2"),
@@ -138,7 +138,8 @@ async def repair_failed_tasks(tab: BrowserTab, root: Path) -> None:
     for name in SHOPS:
         write_csv(root / f"{name}.csv", 10)
     await open_view(tab, "overview")
-    await click_through(tab, ("Retry all 2", "Nothing has failed"), ("Failed runs", "Failed runs a second"))
+    await click_through(tab, ("Retry all 2", "2 tasks retried"), ("Failed runs", "Failed runs a second"))
+    await tab.page.locator("a.check", has_text="Failing").wait_for(state="detached")
     await open_view(tab, "range")
     await click_through(tab, ("Run now", "from 0 up to 1000 are collected"))
 

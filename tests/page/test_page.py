@@ -89,7 +89,7 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
 
 @NEEDS_BROWSER
 async def test_failed_tasks_are_grouped_by_cause_and_retried(node: RunningNode, tab: BrowserTab) -> None:
-    await tab.wait_for_text("Some tasks cannot continue")  # once the node has noticed the failed tasks
+    await tab.wait_for_text("2 tasks are failing")  # once the node has noticed the failed tasks
     await tab.visit("#/tasks?last_run=failed")
     await tab.page.get_by_role("button", name="no such file").click()
     await tab.page.get_by_role("button", name="no such file", pressed=True).wait_for()
@@ -97,12 +97,12 @@ async def test_failed_tasks_are_grouped_by_cause_and_retried(node: RunningNode, 
     await tab.page.get_by_role("button", name="last run failed", pressed=False).wait_for()
     await tab.wait_for_text("All 2:")
     await tab.visit("#/")
-    await tab.wait_for_text("path …: no such file")
+    await tab.wait_for_text("Path …: no such file")
     for file in (HOSTILE_FILE_NAME, "planes-of-2013.csv"):
         (node.root / file).write_text("id,word\n1,a\n2,b\n")
     await tab.click("Retry all 2")
     await tab.wait_for_text("2 tasks retried")
-    await tab.wait_for_text("Nothing has failed")
+    await tab.page.locator("a.check", has_text="Failing").wait_for(state="detached")
 
 
 @NEEDS_BROWSER
@@ -204,7 +204,7 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
     ):
         task = await client.submit_task({**YEARLY_TASK, "name": "leads"})
         await tab.sign_in(node.url, client)
-        await tab.wait_for_text("Nothing has failed")
+        await tab.wait_for_text("Differ from source")
         views = await tab.page.evaluate(
             "[...document.querySelectorAll('#top nav [href^=\"#\"]')].map((link) => link.hash)"
         )

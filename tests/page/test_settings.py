@@ -1,5 +1,6 @@
 """In a real browser: sign in at a provider, change a setting, roll it back, drill, and revoke the own token."""
 
+import re
 from contextlib import closing
 from pathlib import Path
 
@@ -8,7 +9,7 @@ from pyrage import x25519
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.transport.kit import wait_until
-from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
+from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
 
 
 @NEEDS_BROWSER
@@ -24,19 +25,24 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.click("Sign in with your account")
             await wait_until(lambda: bool(node.app.access.uses), "the browser is back", 120)
             await tab.wait_for_text("Revision 1 is in use on 1 of 1 node")
-            for name, text in (("key", "limits.concurrency"), ("value", "3"), ("expires", "1h")):
-                await tab.page.fill(f"#setting [name={name}]", text)
+            await tab.wait_for_text("5 minutes")
+            await tab.page.locator('[data-key="limits.concurrency"]').get_by_text("Edit").click()
+            await tab.page.get_by_label("Value").fill("3")
+            await tab.page.get_by_label("Undo after").fill("1h")
+            await tab.check_accessibility()
             await tab.click("Save")
             await tab.wait_for_text("oidc.boss@example.com")
             assert node.app.core.executor.concurrency == 3
             await tab.visit("#/")
-            await tab.wait_for_text("has set limits.concurrency to 3. That ends in")
-            await tab.visit("#/settings")
+            await tab.wait_for_text("has set Shards per node to 3. That ends in")
+            await tab.visit("#/settings/history")
             await tab.click("Roll back to this")
-            await tab.wait_for_text("limits.concurrency: 3 → not set")
+            await tab.wait_for_text("Shards per node: 3 → Not set")
             await tab.click("Roll back")
+            await tab.visit("#/settings")
             await tab.wait_for_text("Revision 3 is in use")
             assert node.app.core.executor.concurrency == 64
+            await add_rule(tab)
             await tab.visit("#/settings/backup")
             await tab.click("Drill now")
             await tab.page.locator("td time").wait_for()
@@ -44,4 +50,17 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.click("Revoke")
             await tab.click("Revoke it")
             await tab.wait_for_text("Sign in with your account")
-            assert [each for each in tab.complaints if "status of 401" not in each] == []
+            assert [each for each in tab.complaints if not re.search("status of 4(01|22)", each)] == []
+
+
+async def add_rule(tab: BrowserTab) -> None:
+    """A refused value keeps the form open."""
+    await tab.page.locator('[data-key="alerts.rules.*"]').get_by_text("Add").click()
+    await tab.page.get_by_label("Name", exact=True).fill("stale")
+    await tab.page.get_by_label("Metric").fill("lag")
+    await tab.click("Save")
+    await tab.wait_for_text("The setting was not changed")
+    await tab.page.get_by_label("Above").fill("2h")
+    await tab.take_picture("draft-rule")
+    await tab.click("Save")
+    await tab.wait_for_text("Alert rule “stale”")

@@ -60,7 +60,7 @@ SORT_VALUES: dict[str, Callable[[Task], Any]] = {
     "updated": lambda task: task.updated_at,
     "next": lambda task: task.next_run_at,
     "records": lambda task: task.run and task.run.records.written,
-    "lag": lambda task: task.lag_s,
+    "lag": lambda task: task.changes.lag_s if task.changes else task.lag_s,
     "progress": lambda task: task.run and task.run.progress,
     "rate": lambda task: task.run and task.run.rate,
 }

@@ -10,11 +10,11 @@ from node.services.page.service import SECURITY_HEADERS
 from tests.node.running import RunningNode
 
 
-async def test_the_reference_needs_no_token_no_script_and_no_other_host(tmp_path: Path) -> None:
+async def test_the_reference_needs_no_token_and_no_other_host(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path)) as node:
         async with ClientSession(node.url) as http, http.get("/docs") as response:
             page = await response.text()
     assert response.headers["Content-Security-Policy"] == SECURITY_HEADERS["Content-Security-Policy"]
-    assert "<code>GET /v1/tasks/{id}/log</code>" in page
-    assert not re.search(r'<script|<style| style=|(href|src)="http', page)
+    assert "GET</span> <code>/v1/tasks/{id}/log</code>" in page
+    assert not re.search(r'<script(?![^>]* src="/page/)|<style| style=|(href|src)="http', page)
     assert set(re.findall('href="#([^"]+)"', page)) <= set(re.findall(' id="([^"]+)"', page))

@@ -1,67 +1,124 @@
-// What is wrong, who was told, and what is silenced.
+// Alerts: what is wrong, who was told, and what is silenced.
 
 import { asked, button, normalButton, say } from './act.js';
 import { get, post, remove } from './api.js';
 import { h } from './dom.js';
-import { card, lasting, number, prose, state, table, when } from './show.js';
+import { card, emptyState, lasting, number, pageTitle, prose, state, table, when } from './show.js';
 
-export const alerts = async ({ mesh }) => {
-  const [all, silences, setup] = await Promise.all([get('/v1/alerts'), get('/v1/silences'), !mesh.tenant && get('/v1/alerts/setup')]);
-  const open = all.filter((alert) => alert.state !== 'resolved'), over = all.filter((alert) => alert.state === 'resolved');
-  return [
-    h('div.title', null, h('h1', null, 'Alerts'), h('div.actions', null, button('Silence for maintenance', () => silence(null)))),
-    card('Open', open.length ? open.map(group) : h('p.quiet', null, 'No alert is open.')),
-    silences.length > 0 && card('Silences', table([['What'], ['Ends'], ['By', 'wide'], ['Reason'], ['', 'number']], silences.map((each) => ({
-      key: each.id, cells: [matched(each, all), when(each.ends_at), each.by, each.reason, button('End now', () => unsilence(each))],
-    })))),
-    setup && h('div.grid', null, receivers(setup), rules(setup)),
-    over.length > 0 && card('Resolved in the last day', table([['Alert'], ['Began'], ['Ended']],
-      over.map((alert) => ({ key: alert.id, cells: [prose(alert.summary), when(alert.since), when(alert.ends_at)] })))),
-  ];
+const OPERATOR = { role: 'operator' };
+
+/** Show the state of an alert, its summary, and how long it has lasted. */
+export const renderAlertHeadline = (alert) => {
+  const word = alert.state === 'firing' ? alert.severity : alert.state;
+  const tenant = alert.tenant && alert.tenant !== 'default' && `in ${alert.tenant} `;
+  return h('p', null,
+    state(alert.silenced ? 'silenced' : word), ' ',
+    h('strong', null, prose(alert.summary)), ' ',
+    h('span.quiet', null, tenant, 'for ', lasting(alert.since)));
 };
 
-export const headline = (alert) => h('p', null, state(alert.silenced ? 'silenced' : alert.state === 'firing' ? alert.severity : alert.state), ' ',
-  h('strong', null, prose(alert.summary)), ' ', h('span.quiet', null, alert.tenant && alert.tenant !== 'default' && `in ${alert.tenant} `, 'for ', lasting(alert.since)));
+const endSilence = ({ id }) => remove(`/v1/silences/${id}`);
 
-const group = (alert) => {
-  const act = (action) => () => post(`/v1/alerts/${alert.id}/${action}`), more = alert.count - alert.examples.length;
-  return h('div.cause', { 'data-key': alert.id },
-    h('div', null, headline(alert),
-      alert.examples.length > 0 && h('ul', null, alert.examples.map(({ name, text, task }) =>
-        h('li', null, task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ', prose(text), alert.rule === 'anomaly' && normalButton(task))), more > 0 && h('li', null, `and ${number(more)} more`)),
-      alert.acknowledged_by && h('p.quiet', null, `Acknowledged by ${alert.acknowledged_by}.`),
-      Object.entries(alert.deliveries).map(([name, { outcome, at, error }]) => (error
-        ? h('p.error', null, `Not delivered to ${name}: `, prose(error))
-        : h('p.quiet', null, `${outcome === 'sent' ? 'Sent' : 'Sending'} to ${name} `, when(at))))),
-    h('span.actions', null, !alert.acknowledged_by && button('Acknowledge', act('acknowledge')),
-      !alert.silenced && button('Silence', () => silence(alert)), alert.rule === 'manual' && button('Resolve', act('resolve'))));
-};
-
-const silence = async (alert) => {
-  const given = await asked(alert ? `Send no messages about "${alert.summary}".` : 'Send no messages for a while.', 'Silence it', [
-    ['expires', 'For how long', '2h'], ...(alert ? [] : [['tasks', 'Tasks, such as shop-*. Leave it empty for all alerts.', '']]), ['reason', 'Why', ''],
-  ]);
+const startSilence = async (alert) => {
+  const tasksField = ['tasks', 'Tasks, such as shop-*. Leave it empty for all alerts.', ''];
+  const fields = [['expires', 'For how long', '2h'], ...(alert ? [] : [tasksField]), ['reason', 'Why', '']];
+  const given = await asked(alert ? 'Silence this alert' : 'Send no messages for a while', 'Silence it', fields);
   if (!given) return;
-  const made = await post('/v1/silences', { ...given, alert: alert?.id });
-  say(`Silenced for ${given.expires}.`, { undo: { label: 'Undo', work: () => unsilence(made) } });
+  const silence = await post('/v1/silences', { ...given, alert: alert?.id });
+  say(`Silenced for ${given.expires}.`, { undo: { label: 'Undo', work: () => endSilence(silence) } });
 };
 
-const unsilence = ({ id }) => remove(`/v1/silences/${id}`);
+const renderExamples = ({ examples, count: total, rule }) => {
+  const renderExample = ({ name, text, task }) => h('li', null,
+    task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ',
+    prose(text),
+    rule === 'anomaly' && normalButton(task));
+  const more = total > examples.length && h('li', null, `and ${number(total - examples.length)} more`);
+  return examples.length > 0 && h('ul.quiet', null, examples.map(renderExample), more);
+};
 
-const matched = (each, all) => all.find(({ id }) => id === each.alert)?.summary
-  ?? (['alert', 'rule', 'tenant', 'tasks'].filter((key) => each[key]).map((key) => `${key} ${each[key]}`).join(', ') || 'all alerts');
+const renderDelivery = ([receiver, { outcome, at, error }]) => (error
+  ? h('p.error', null, `Not delivered to ${receiver}: `, prose(error))
+  : h('p.note', null, `${outcome === 'sent' ? 'Sent' : 'Sending'} to ${receiver} `, when(at)));
 
-const receivers = (setup) => card('Receivers',
-  table([['Name'], ['Kind'], ['', 'number']], Object.entries(setup.receivers).map(([name, kind]) => ({ key: name, cells: [name, kind, button('Test', () => test(name))] })),
-    'Nobody gets a message yet.'),
-  h('p.quiet', null, prose(`Node ${setup.steward} sends. To add a receiver: \`collect config set alerts.receivers.NAME '{url = "URL"}'\``)));
+const renderAlert = (alert) => {
+  const makeOrder = (action) => () => post(`/v1/alerts/${alert.id}/${action}`);
+  return h('div.cause', { 'data-key': alert.id },
+    h('div', null,
+      renderAlertHeadline(alert),
+      renderExamples(alert),
+      alert.acknowledged_by && h('p.note', null, `Acknowledged by ${alert.acknowledged_by}.`),
+      Object.entries(alert.deliveries).map(renderDelivery)),
+    h('span.actions', null,
+      !alert.acknowledged_by && button('Acknowledge', makeOrder('acknowledge'), OPERATOR),
+      !alert.silenced && button('Silence', () => startSilence(alert), OPERATOR),
+      alert.rule === 'manual' && button('Resolve', makeOrder('resolve'), OPERATOR)));
+};
 
-const test = async (name) => {
+const describeSilence = (silence, all) => {
+  const filters = ['alert', 'rule', 'tenant', 'tasks'].filter((key) => silence[key]).map((key) => `${key} ${silence[key]}`);
+  return all.find(({ id }) => id === silence.alert)?.summary ?? (filters.join(', ') || 'all alerts');
+};
+
+const renderSilences = (silences, all) => {
+  const toRow = (silence) => ({
+    key: silence.id,
+    cells: [
+      describeSilence(silence, all),
+      when(silence.ends_at),
+      silence.by,
+      silence.reason,
+      button('End now', () => endSilence(silence), OPERATOR),
+    ],
+  });
+  return card('Silences', table([['What'], ['Ends'], ['By', 'wide'], ['Reason'], ['', 'number']], silences.map(toRow)));
+};
+
+const testReceiver = async (name) => {
   const { error } = await post(`/v1/alerts/receivers/${encodeURIComponent(name)}/test`);
   say(error ? `${name} got no message: ${error}` : `${name} took the test message.`, { bad: Boolean(error) });
 };
 
-const rules = (setup) => card('Your rules',
-  table([['Name'], ['Fires when']], Object.entries(setup.rules).map((cells) => ({ key: cells[0], cells })),
-    'None. Failed, stalled, late and unusual runs raise alerts without a rule. So do dead letters, tasks that no node can run, and the health of the mesh.'),
-  h('p.quiet', null, prose('To add a rule: `collect config set alerts.rules.NAME \'{metric = "lag", above = "2h"}\'`')));
+const renderSettingsLink = (text) => h('p', null, h('a', { href: '#/settings' }, text));
+
+const renderReceivers = ({ receivers }) => {
+  const toRow = ([name, kind]) => ({
+    key: name,
+    cells: [name, kind, button('Test', () => testReceiver(name), { kind: 'small', ...OPERATOR })],
+  });
+  const empty = 'Nobody gets a message yet. A receiver can be a webhook, an e-mail address or an Alertmanager.';
+  return card('Receivers',
+    table([['Name'], ['Kind'], ['', 'number']], Object.entries(receivers).map(toRow), empty),
+    renderSettingsLink('Add a receiver in the settings'));
+};
+
+const renderRules = ({ rules }) => {
+  const empty = 'You need none for failed, stalled, late or unusual runs, dead letters, or the health of the mesh.';
+  return card('Your rules',
+    table([['Name'], ['Fires when']], Object.entries(rules).map((cells) => ({ key: cells[0], cells })), empty),
+    renderSettingsLink('Add a rule in the settings'));
+};
+
+const renderResolved = (resolved) => card('Resolved in the last day', table(
+  [['Alert'], ['Began'], ['Ended']],
+  resolved.map(({ id, summary, since, ends_at: end }) => ({ key: id, cells: [prose(summary), when(since), when(end)] }))));
+
+/** The view `#/alerts`. */
+export const alerts = async ({ mesh }) => {
+  const [all, silences, setup] = await Promise.all([
+    get('/v1/alerts'),
+    get('/v1/silences'),
+    !mesh.tenant && get('/v1/alerts/setup'),
+  ]);
+  const open = all.filter((alert) => alert.state !== 'resolved');
+  const resolved = all.filter((alert) => alert.state === 'resolved');
+  const noAlerts = emptyState('alerts', 'No alert is open', 'Failed, late and unusual runs appear here by themselves.');
+  return [
+    pageTitle('Alerts', 'One alert for each cause, however many tasks it affects.',
+      button('Silence for maintenance', () => startSilence(null), OPERATOR)),
+    open.length ? card('Open', open.map(renderAlert)) : card(null, noAlerts),
+    silences.length > 0 && renderSilences(silences, all),
+    setup && h('div.grid', null, renderReceivers(setup), renderRules(setup)),
+    resolved.length > 0 && renderResolved(resolved),
+  ];
+};

@@ -5,6 +5,7 @@ import { signOut } from './api.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
 import { hasRole } from './role.js';
+import { judgeAll } from './verdict.js';
 
 const LINKS = [
   { page: '', title: 'Overview', symbol: 'overview' },
@@ -25,8 +26,10 @@ const renderBrand = (tenant) =>
 const renderLink = ({ page, href = `#/${page}`, title, symbol, apart }, current) =>
   h('a', { href, class: apart && 'apart', 'aria-current': page === current && 'page' }, icon(symbol), title);
 
-const renderHealth = ({ health }) =>
-  h('a.health', { href: '#/', 'data-state': health.state, title: health.summary }, health.state);
+const renderHealth = (mesh) => {
+  const { tone, label, headline, href } = judgeAll(mesh);
+  return h('a.health', { href, 'data-state': tone, title: headline }, label);
+};
 
 /** Build the navigation with the link to `page` marked. `mesh` is the last overview, or null if nobody is signed in. */
 export const renderNavigation = (page, mesh) => {
@@ -34,9 +37,9 @@ export const renderNavigation = (page, mesh) => {
   const links = LINKS.filter((link) => !(link.hiddenFromTenants && mesh.tenant));
   return [
     renderBrand(mesh.tenant),
+    renderHealth(mesh),
     hasRole('operator') && h('a.button.primary', { href: '#/new' }, icon('plus'), 'New task'),
     h('nav', { 'aria-label': 'Pages' }, links.map((link) => renderLink(link, page))),
-    renderHealth(mesh),
     h('button.plain', { onclick: () => attempt(signOut) }, icon('sign-out'), h('span', null, 'Sign out')),
   ];
 };

@@ -1,55 +1,113 @@
-// The members: how they are loaded, and taking them out of work.
+// The mesh: its nodes by region, their share of the work, and the controls that take a node out of work.
 
-import { button, confirmed, say } from './act.js';
-import { post, remove } from './api.js';
-import { h } from './dom.js';
-import { health } from './overview.js';
-import { bar, card, count, facts, number, prose, state } from './show.js';
+import { button, confirmed, openDialog, say } from './act.js';
+import { get, post, remove } from './api.js';
+import { h, svg } from './dom.js';
+import { formatShare, renderFailover } from './failover.js';
+import { hasRole } from './role.js';
+import { bar, bytes, capitalize, card, count, facts, lasting, number, pageTitle, prose, state } from './show.js';
+import { judgeNodes } from './verdict.js';
 
-export const nodes = async ({ mesh }) => [
-  h('h1', null, 'Nodes'),
-  health(mesh.health, 0),
-  h('div.grid', null, mesh.nodes.map((node) => h('div', { 'data-key': node.id }, member(node, mesh.tenant)))),
-  !mesh.tenant && h('p.quiet', null, 'To add a node, run ', h('code', null, 'collect token join'), ' and start the command that it prints on the new host.'),
-];
+const COLORS = 6;
 
-const member = (node, tenant) => {
-  const { load, drain } = node;
-  return card(null,
-    h('div.title', null, h('h2', null, node.name), state(node.state), node.paused && !node.draining && state('paused'), node.draining && state(drain?.done ? 'drained' : 'draining')),
-    node.reason && h('p.error', null, node.reason),
-    drain && h('p', null, drain.done ? 'Everything is elsewhere. You may stop this node.'
-      : `Still to hand over: ${count(drain.copies, 'copy').replace('copys', 'copies')}, ${count(drain.slots, 'slot')}, ${count(drain.running, 'job')}.`),
-    drain?.problem && h('p.error', null, prose(drain.problem)),
-    facts([
-      ['CPU', bar(load.cpu ?? null, 'CPU')], ['memory', load.rss === undefined ? null : `${number(load.rss / 2 ** 20)} MB`],
-      ['running', number(load.running)], ['waiting', number(load.queued)], ['records/s', number(load.records_per_s)],
-      ['weight', String(node.weight)], ['slots', number(node.slots)], ['place', [node.region, node.zone].filter(Boolean).join(' / ')],
-      ['version', node.version], ['id', node.id],
-    ]),
-    !tenant && h('div.actions', null, buttons(node)));
+/** Show the concerns about nodes, each with its effect and its remedy. */
+export const renderConcerns = (concerns) => concerns.map(({ id, what, since, effect, remedy, failing }) =>
+  h(failing ? 'div.notice.bad' : 'div.notice', { 'data-key': id },
+    h('p', null, h('strong', null, prose(capitalize(what))), since && h('span.quiet', null, ' for ', lasting(since))),
+    h('p', null, [effect, remedy].filter(Boolean).map((text) => prose(`${capitalize(text)}. `)))));
+
+const forgetNode = async (node, path) => {
+  const question = `Forget ${node.name}? Other nodes replace its copies now. If it comes back, it joins again.`;
+  if (!(await confirmed(question, 'Forget it'))) return;
+  await remove(path);
+  say(`${node.name} is forgotten.`);
 };
 
-const buttons = (node) => {
+const renderControls = (node) => {
   const path = `/v1/nodes/${encodeURIComponent(node.id)}`;
-  const act = (action, done, undo, body) => async () => {
+  const makeOrder = (action, result, undo, body) => async () => {
     await post(`${path}/${action}`, body);
-    say(`${node.name} ${done}`, { undo });
+    say(`${node.name} ${result}`, { undo });
   };
-  if (node.state === 'dead') {
-    return button('Forget', async () => {
-      if (!(await confirmed(`Forget ${node.name}? Other nodes replace its copies now. If it comes back, it joins again.`, 'Forget it'))) return;
-      await remove(path);
-      say(`${node.name} is forgotten.`);
-    }, { kind: 'danger' });
-  }
-  const undrain = act('drain', 'takes work and data again.', undefined, { cancel: true });
-  if (node.draining) return button('Take it back into work', undrain, { kind: 'primary' });
-  const resume = act('resume', 'takes work again.');
+  const undrain = makeOrder('drain', 'takes work and data again.', undefined, { cancel: true });
+  const drain = makeOrder('drain', 'hands its work and data to other nodes.', { label: 'Undo', work: undrain });
+  const resume = makeOrder('resume', 'takes work again.');
+  const pause = makeOrder('pause', 'takes no new work.', { label: 'Undo: resume', work: resume });
+  if (node.state === 'dead') return button('Forget', () => forgetNode(node, path), { kind: 'small danger' });
+  if (node.draining) return button('Take it back into work', undrain, { kind: 'small' });
   return [
-    node.paused ? button('Resume', resume, { kind: 'primary' })
-      : button('Pause', act('pause', 'takes no new work.', { label: 'Undo: resume', work: resume })),
-    button('Drain', act('drain', 'hands its work and data to other nodes.', { label: 'Undo', work: undrain })),
+    button(node.paused ? 'Resume' : 'Pause', node.paused ? resume : pause, { kind: 'small' }),
+    button('Drain', drain, { kind: 'small' }),
   ];
 };
 
+const describeDrain = ({ done, copies, slots, running }) => (done
+  ? 'Everything is elsewhere. You may stop this node.'
+  : `Still to hand over: ${count(copies, 'copy', 'copies')}, ${count(slots, 'slot')}, ${count(running, 'job')}.`);
+
+const renderNode = (node, work, mesh) => {
+  const { load, drain } = node;
+  const ifKnown = (value, format) => (value === undefined ? null : format(value));
+  return h('article.node', { 'data-key': node.id },
+    h('div.title', null,
+      h('h3', { class: `key ${node.color}`, title: node.id }, node.name),
+      state(node.state),
+      node.paused && !node.draining && state('paused'),
+      node.draining && state(drain?.done ? 'drained' : 'draining')),
+    node.reason && h('p.error', null, node.reason),
+    drain && h('p', null, describeDrain(drain)),
+    drain?.problem && h('p.error', null, prose(drain.problem)),
+    facts([
+      ['share of the work', formatShare(node.slots, mesh.slots)],
+      ['active tasks', ifKnown(work?.tasks, number)],
+      ['running', ifKnown(load.running, (jobs) => count(jobs, 'job'))],
+      ['throughput', ifKnown(load.records_per_s, (rate) => `${number(rate)} records/s`)],
+      ['CPU', ifKnown(load.cpu, (share) => bar(share, 'CPU'))],
+      ['memory', ifKnown(load.rss, bytes)],
+    ]),
+    h('footer.title', null,
+      h('span.note', null, [node.zone, `version ${node.version}`, `weight ${node.weight}`].filter(Boolean).join(' · ')),
+      !mesh.tenant && hasRole('admin') && h('div.actions', null, renderControls(node))));
+};
+
+const drawShares = (members) => {
+  const total = Math.max(1, members.reduce((sum, node) => sum + node.slots, 0));
+  const drawShare = (node, index) => {
+    const x = members.slice(0, index).reduce((sum, before) => sum + before.slots, 0);
+    const label = `${node.name}: ${formatShare(node.slots, total)}`;
+    return svg('rect', { class: node.color, x, width: node.slots, height: 1 }, svg('title', null, label));
+  };
+  const attributes = { class: 'shares', viewBox: `0 0 ${total} 1`, preserveAspectRatio: 'none', role: 'img' };
+  return svg('svg', { ...attributes, 'aria-label': 'Shares of the work' }, members.map(drawShare));
+};
+
+const renderRegion = (region, members, placements, mesh) => {
+  const alive = members.filter((node) => node.state === 'alive').length;
+  return card(null,
+    h('div.title', null,
+      h('h2', null, `Region ${region}`),
+      h('span.quiet', null, `${alive} of ${count(members.length, 'node')} up`)),
+    drawShares(members),
+    h('div.nodes', null, members.map((node) => renderNode(node, placements.get(node.id)?.work, mesh))));
+};
+
+const explainJoining = () => openDialog('Add a node', [
+  h('p', null, 'Run this on a computer from which you control the mesh:'),
+  h('pre', null, 'collect token join'),
+  h('p', null, 'Then run the command that it prints on the new host. The node takes its share of the work by itself.'),
+]);
+
+/** The view `#/mesh`. The query `node` chooses the node whose failover is drawn; by default a dead one. */
+export const nodes = async ({ mesh, query }) => {
+  const placements = new Map((await get('/v1/placement')).map((placement) => [placement.node, placement]));
+  const all = mesh.nodes.map((node, index) => ({ ...node, color: `s${index % COLORS}` }));
+  const regions = [...new Set(all.map(({ region }) => region))].sort();
+  const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find((node) => node.state === 'dead') ?? all[0];
+  return [
+    pageTitle('Mesh', 'The nodes share all work. If one dies, the others take over its tasks.',
+      !mesh.tenant && button('Add a node', explainJoining, { role: 'admin' })),
+    renderConcerns(judgeNodes(mesh).concerns),
+    regions.map((region) => renderRegion(region, all.filter((node) => node.region === region), placements, mesh)),
+    renderFailover(chosen, all, placements),
+  ];
+};

@@ -1,67 +1,156 @@
-// How the mesh is, what is broken and why, and what it does.
+// The overview answers "is my data complete and fresh?" first, and "are the nodes well?" second.
 
 import { button, control } from './act.js';
-import { headline } from './alerts.js';
-import { get } from './api.js';
+import { renderAlertHeadline } from './alerts.js';
+import { get, taskPath } from './api.js';
 import { h } from './dom.js';
-import { temporary } from './settings.js';
-import { bar, card, count, duration, lasting, number, prose, state, table, when } from './show.js';
-import { throughput } from './throughput.js';
+import { icon } from './icons.js';
+import { renderConcerns } from './nodes.js';
+import { renderTemporarySettings } from './settings.js';
+import { bar, capitalize, card, count, number, pageTitle, prose, state, table, when } from './show.js';
+import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
+import { renderThroughput } from './throughput.js';
+import { countTasks, judgeData, judgeNodes, runChecks } from './verdict.js';
 
-const SHOWN = 5; // names in a group
+const MAX_NAMES = 5; // in one problem
+const MAX_ROWS = 6;
+const VERDICT_ICONS = { good: 'check', failed: 'failed', warning: 'warning', paused: 'clock', idle: 'clock' };
+const RULE_LABELS = {
+  anomaly: 'unusual',
+  change_lag: 'lagging',
+  dead_letters: 'dead letters',
+  diff: 'comparison',
+  failed: 'failing',
+  plugin: 'warning',
+  replication_slot: 'lagging',
+};
 
-export const overview = async ({ mesh, query }) => {
-  const [failures, alerts, chart, changes] = await Promise.all([get('/v1/failures'), get('/v1/alerts'), throughput(mesh, query), !mesh.tenant && temporary()]);
-  const firing = alerts.filter((alert) => alert.state === 'firing' && alert.rule !== 'health' && !alert.examples.some(({ task }) => task)); // the health card lists those
+const renderCheck = ({ id, title, tone, tasks }, chosen) => {
+  const content = [h('span', null, title), h('b', null, number(tasks), h('small', null, tasks === 1 ? ' task' : ' tasks'))];
+  if (!tasks) return h('div.check', null, content);
+  const href = id === chosen ? '#/' : `#/?check=${id}`;
+  return h('a.check', { href, 'data-state': tone, 'aria-current': id === chosen && 'true' }, content);
+};
+
+const renderVerdict = (mesh, checks, chosen) => {
+  const { tone, headline, detail } = judgeData(mesh);
+  return h('section.card.verdict', null,
+    h('header', { 'data-state': tone },
+      icon(VERDICT_ICONS[tone]),
+      h('div', null, h('h2', null, headline), h('p.quiet', null, detail))),
+    h('div.checks', null, checks.map((check) => renderCheck(check, chosen))));
+};
+
+const renderProblemRow = (key, badge, content, action) =>
+  h('div.cause.problem', { 'data-key': key }, h('span', null, badge), h('div', null, content), action);
+
+const renderTaskLinks = (tasks, total, moreAddress) => {
+  const shown = tasks.slice(0, MAX_NAMES);
+  const more = total > shown.length && ` and ${number(total - shown.length)} more`;
   return [
-    h('h1.hidden', null, 'Overview'),
-    health(mesh.health, alerts.filter((alert) => alert.state === 'firing' && !alert.silenced).length),
-    changes,
-    h('div.grid', null, card('Tasks', states(mesh.tasks)), card(h('a', { href: '#/tasks?sort=-lag' }, 'Furthest behind'), behind(mesh.behind))),
-    card('Why tasks failed', failures.groups.length
-      ? failures.groups.map(group)
-      : h('p.quiet', null, 'Nothing has failed.'),
-    failures.more && h('p.quiet', null, 'There are too many tasks to look at all. ', h('a', { href: '#/tasks?state=failed' }, 'Search them'))),
-    firing.length > 0 && card(h('a', { href: '#/alerts' }, 'Other alerts'), firing.slice(0, SHOWN).map(headline)),
-    chart,
-    card('Nodes', members(mesh.nodes)),
+    shown.map(([id, name], index) => [index > 0 && ', ', h('a.name', { href: `#/tasks/${id}` }, name)]),
+    more && (moreAddress ? h('a', { href: moreAddress }, more) : more),
   ];
 };
 
-export const health = ({ state: how, summary, concerns }, open) =>
-  h('section.verdict', { 'data-state': how }, h('h2', null, summary[0].toUpperCase() + summary.slice(1)),
-    open > 0 && h('p', null, h('a.error', { href: '#/alerts' }, `${count(open, 'alert')} to look at`)),
-    concerns.map((concern) => h('div.concern', { 'data-key': concern.id },
-      h('p', null, h('strong', null, prose(concern.what)), ' ', concern.since && h('span.quiet', null, 'for ', lasting(concern.since))),
-      concern.effect && h('p', null, prose(concern.effect)),
-      concern.remedy && h('p', null, 'Remedy: ', prose(concern.remedy)))));
-
-const states = (tasks) => {
-  const known = Object.entries(tasks).filter(([, some]) => some);
-  return known.length
-    ? h('div.tiles', null, known.map(([word, some]) =>
-      h('a.tile', { href: `#/tasks?state=${word}` }, h('b', null, number(some)), state(word))))
-    : h('p', null, 'There are no tasks yet. ', h('a', { href: '#/new' }, 'Make the first one'));
-};
-
-const behind = (tasks) => table([['Task'], ['Late by', 'number'], ['Age of its data', 'number']],
-  tasks.slice(0, SHOWN).map(({ id, name, lag_s: lag, late_s: late }) => ({
-    key: id, cells: [h('a', { href: `#/tasks/${id}` }, name), late ? h('span.error', null, duration(late)) : '–', duration(lag)],
-  })), 'No scheduled task has run yet.');
-
-const group = ({ cause, last_at: last, tasks }) => {
+const renderFailure = ({ cause, last_at: lastAt, tasks }) => {
   const ids = Object.keys(tasks);
-  return h('div.cause', { 'data-key': cause },
-    h('div', null, h('p.error', null, cause),
-      h('p.quiet', null, ids.slice(0, SHOWN).map((id) => [h('a', { href: `#/tasks/${id}` }, tasks[id]), ' ']),
-        ids.length > SHOWN && [h('a', { href: `#/tasks?${new URLSearchParams({ cause })}` }, `and ${number(ids.length - SHOWN)} more`), ' '], '· ', when(last))),
-    button(ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry', () => control('retry', ids)));
+  const links = renderTaskLinks(Object.entries(tasks), ids.length, `#/tasks?${new URLSearchParams({ cause })}`);
+  const label = ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry';
+  return renderProblemRow(cause, state('failing'),
+    [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(capitalize(cause)))],
+    button(label, () => control('retry', ids), { role: 'operator' }));
 };
 
-const members = (nodes) =>
-  table([['Node'], ['State'], ['CPU', 'wide'], ['Running', 'number'], ['Records/s', 'number']],
-    nodes.map((node) => ({
-      key: node.id,
-      cells: [h('a', { href: '#/nodes' }, node.name), state(node.state), bar(node.load.cpu ?? null, 'CPU'),
-        number(node.load.running), number(node.load.records_per_s)],
-    })), 'No node is known.');
+const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
+  const tasks = [...new Map(examples.map(({ task, name }) => [task, name]))];
+  const isAlike = examples.every(({ text }) => text === examples[0].text);
+  const hasCommand = rule === 'dead_letters' || rule === 'diff'; // the page has a view for what that command does
+  const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
+  const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : cause;
+  const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
+  const address = rule === 'dead_letters' ? '#/dead-letters' : total === 1 && `#/tasks/${tasks[0][0]}`;
+  return renderProblemRow(id, state(tone, RULE_LABELS[rule] ?? rule),
+    [h('p', null, links), h('p.quiet', null, prose(capitalize(text)))],
+    address && h('a.button', { href: address }, 'Review'));
+};
+
+const renderCheckRows = (check, failures, mesh) => {
+  if (check.id !== 'failing') return check.problems.map((problem) => renderProblem(problem, check.tone));
+  const listed = new Set(failures.flatMap(({ tasks }) => Object.keys(tasks)));
+  const others = check.problems.filter(({ examples }) => examples.some(({ task }) => !listed.has(task)));
+  const hidden = failures.length > MAX_ROWS || (mesh.tasks.failed ?? 0) > listed.size;
+  return [
+    ...failures.slice(0, MAX_ROWS).map(renderFailure),
+    ...others.slice(0, MAX_ROWS).map((problem) => renderProblem(problem, check.tone)),
+    hidden && h('p', null, h('a', { href: '#/tasks?state=failed' }, 'Show all failed tasks')),
+  ];
+};
+
+const renderProblems = (checks, failures, mesh) => {
+  const rows = checks.flatMap((check) => renderCheckRows(check, failures, mesh)).filter(Boolean);
+  return rows.length > 0 && card('Needs attention', rows);
+};
+
+/** In a large mesh the nodes cannot sort all tasks, but their scans know which are furthest behind. */
+const fetchOldestTasks = async (mesh) => {
+  if (countTasks(mesh) <= MAX_SORTED_TASKS) return (await get('/v1/tasks', { sort: '-lag', limit: MAX_ROWS })).items;
+  const answers = await Promise.allSettled(mesh.behind.slice(0, MAX_ROWS).map(({ id }) => get(taskPath(id))));
+  return answers.flatMap(({ value }) => value ?? []); // a task may have been deleted since the scan
+};
+
+const renderCardTitle = (title, ...actions) => h('div.title', null, h('h2', null, title), h('div.actions', null, actions));
+
+const renderFreshness = (mesh, tasks) => card(null,
+  renderCardTitle('Freshness, oldest data first', h('a', { href: '#/tasks' }, `All ${count(countTasks(mesh), 'task')}`)),
+  tasks.length ? renderTaskTable(tasks) : h('p.quiet', null, 'No scheduled task has run yet.'));
+
+const renderNodes = (mesh) => {
+  const { tone, label, concerns } = judgeNodes(mesh);
+  const toRow = (node) => ({
+    key: node.id,
+    cells: [
+      h('a.name', { href: `#/mesh?node=${node.id}` }, node.name),
+      state(node.state),
+      bar(node.load.cpu, 'CPU'),
+      number(node.load.records_per_s),
+    ],
+  });
+  const sickFirst = mesh.nodes.toSorted((one, other) => (one.state === 'alive') - (other.state === 'alive'));
+  return card(null,
+    renderCardTitle('Nodes', h('a.state', { href: '#/mesh', 'data-state': tone }, label)),
+    table([['Node'], ['State'], ['CPU', 'wide'], ['Records/s', 'number']], sickFirst.slice(0, MAX_ROWS).map(toRow)),
+    renderConcerns(concerns));
+};
+
+const renderOtherAlerts = (alerts) => {
+  const isAboutTasks = (alert) => alert.examples.some(({ task }) => task);
+  const others = alerts.filter((alert) => alert.state === 'firing' && alert.rule !== 'health' && !isAboutTasks(alert));
+  const title = h('a', { href: '#/alerts' }, 'Other alerts');
+  return others.length > 0 && card(title, others.slice(0, MAX_ROWS).map(renderAlertHeadline));
+};
+
+/** The view `#/`. The query `check` narrows the list of problems to one check. */
+export const overview = async ({ mesh, query }) => {
+  const [failures, oldest, alerts, chart, temporary] = await Promise.all([
+    mesh.tasks.failed ? get('/v1/failures') : { groups: [] },
+    fetchOldestTasks(mesh),
+    get('/v1/alerts'),
+    renderThroughput(mesh, query),
+    !mesh.tenant && renderTemporarySettings(),
+  ]);
+  const checks = runChecks(mesh);
+  const chosen = checks.find(({ id, tasks }) => tasks && id === query.get('check'));
+  const data = () => [
+    renderVerdict(mesh, checks, chosen?.id),
+    renderProblems(chosen ? [chosen] : checks, failures.groups, mesh),
+    renderFreshness(mesh, oldest),
+  ];
+  return [
+    pageTitle('Overview', 'Is your data complete and fresh?'),
+    h('div', { 'data-key': 'data' }, countTasks(mesh) ? data() : renderNoTasks()),
+    temporary,
+    renderOtherAlerts(alerts),
+    h('div.grid', null, renderNodes(mesh), chart),
+  ];
+};

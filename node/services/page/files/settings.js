@@ -1,94 +1,190 @@
-// The settings of the mesh: their values, who changed them, and the way back.
+// The settings of the mesh: their values with names and units, who changed them, and the way back.
 
-import { attempt, button, confirmed, say } from './act.js';
-import { audit, backup, tenants, tokens } from './admin.js';
-import { ask, get, post } from './api.js';
+import { button, openDialog, say } from './act.js';
+import { renderAudit, renderBackup, renderTenants, renderTokens } from './admin.js';
+import { Problem, ask, get, post } from './api.js';
 import { h } from './dom.js';
-import { card, count, prose, table, tabs, when } from './show.js';
+import { drawField, drawFields, drawProblem, formatLabel } from './form.js';
+import { storeSecrets } from './secrets.js';
+import { card, count, emptyState, pageTitle, prose, table, tabs, when } from './show.js';
 
-export const settings = ({ ref }) => tabs(h('h1', null, 'Settings'), '#/settings', ref, [
-  ['', 'Values', values], ['tenants', 'Tenants', tenants], ['tokens', 'Tokens', tokens], ['audit', 'Audit', audit], ['backup', 'Backup', backup],
-]);
+/** Title -> the first words of its keys. Other keys come last. */
+const SECTIONS = {
+  Alerts: ['alerts'],
+  'Tasks and retention': ['tasks', 'retention'],
+  Limits: ['limits', 'rates', 'concurrency', 'memory'],
+  'Access and tenants': ['access', 'tenants'],
+  Other: [],
+};
+/** The title of a number's schema -> its units, the largest first: [size, word, text that the API reads]. */
+const UNITS = {
+  duration: [[86400, 'day', 'd'], [3600, 'hour', 'h'], [60, 'minute', 'm'], [1, 'second', 's']],
+  size: [[2 ** 30, 'GiB'], [2 ** 20, 'MiB'], [1e9, 'GB'], [1e6, 'MB'], [2 ** 10, 'KiB'], [1, 'byte', 'B']],
+};
+const ADMIN = { kind: 'small', role: 'admin' };
 
-/** For the overview: the values that end by themselves. */
-export const temporary = async () => {
-  const found = (await get('/v1/config')).settings.filter(({ until }) => until);
-  return found.map(({ key, value, who, until }) =>
-    h('p.notice', null, `${who} has set `, h('a', { href: '#/settings' }, key), ` to ${text(value)}. That ends `, when(until), '.'));
+const isFamily = ({ key }) => key.endsWith('*');
+
+const resolveSchema = (schema = {}, definitions = {}) => {
+  const variant = schema.anyOf?.find(({ type }) => type !== 'null') ?? schema;
+  return variant.$ref ? definitions[variant.$ref.split('/').pop()] : { ...schema, ...variant };
 };
 
-const values = async () => {
-  const [now, history] = await Promise.all([get('/v1/config'), get('/v1/config/history')]);
-  const apart = now.nodes.filter((node) => !node.in_step);
+const findUnit = (value, { title }) => UNITS[title]?.find(([size]) => size === 1 || (value && value % size === 0));
+
+const formatNumber = (value, schema) => {
+  if (schema.title === 'rate') return `${Number(value.toPrecision(6))} per second`;
+  const [size, word, short] = findUnit(value, schema) ?? [];
+  if (!size) return value.toLocaleString('en');
+  return `${value / size} ${word}${short && value !== size ? 's' : ''}`;
+};
+
+const formatValue = (value, schema, definitions = schema?.$defs) => {
+  const resolved = resolveSchema(schema, definitions);
+  if (value === null || value === '') return 'Not set';
+  if (typeof value === 'boolean') return value ? 'Yes' : 'No';
+  if (typeof value === 'number') return formatNumber(value, resolved);
+  if (typeof value === 'string') return value;
+  if (Array.isArray(value)) return value.map((item) => formatValue(item, resolved.items, definitions)).join('; ');
+  const formatField = ([name, field]) => `${formatLabel(name)}: ${formatValue(field, resolved.properties?.[name], definitions)}`;
+  return Object.entries(value).map(formatField).join(', ') || 'Defaults';
+};
+
+/** Write amounts as the user would type them, such as "5m" for 300 seconds. */
+const toTypedValue = (value, schema, definitions) => {
+  const resolved = resolveSchema(schema, definitions);
+  const unit = typeof value === 'number' && findUnit(value, resolved);
+  if (unit) return `${value / unit[0]}${unit[2] ?? unit[1]}`;
+  if (value?.constructor !== Object) return value;
+  const convertField = ([name, field]) => [name, toTypedValue(field, resolved.properties?.[name], definitions)];
+  return Object.fromEntries(Object.entries(value).map(convertField));
+};
+
+/** Find the setting with this key, or else its family. */
+const findSetting = (all, key) =>
+  all.find((setting) => setting.key === key)
+  ?? all.find((setting) => isFamily(setting) && key.startsWith(setting.key.slice(0, -1)));
+
+const formatTitle = (all, key) => {
+  if (key.endsWith('*')) return findSetting(all, key).title;
+  const title = findSetting(all, key)?.title;
+  const family = all.find((setting) => isFamily(setting) && setting.title === title);
+  return family ? `${title} “${key.slice(family.key.length - 1)}”` : title || key;
+};
+
+const describeChange = (all, { key, before, after }) => {
+  const schema = findSetting(all, key)?.schema;
+  return `${formatTitle(all, key)}: ${formatValue(before, schema)} → ${formatValue(after, schema)}`;
+};
+
+const changeSetting = async (all, key, value, expires = null) => {
+  const body = JSON.stringify({ changes: { [key]: value }, expires });
+  const { changes: [change] } = await ask('PATCH', '/v1/config', body);
+  if (!change) return say('Nothing was changed.');
+  return say(describeChange(all, change), { undo: { label: 'Undo', work: () => changeSetting(all, key, change.before) } });
+};
+
+/** Draw the fields of a setting. They write into `draft.value`. */
+const drawValueFields = ({ schema, value }, draft) => {
+  const definitions = schema.$defs ?? {};
+  const resolved = resolveSchema(schema, definitions);
+  if (value !== null) draft.value = toTypedValue(value, schema, definitions);
+  if (!resolved.properties) return drawFields({ properties: { value: schema }, required: ['value'] }, draft, { definitions });
+  draft.value ??= {};
+  return drawFields(resolved, draft.value, { definitions, first: Object.keys(resolved.properties).slice(0, 4) });
+};
+
+const editSetting = async (all, setting) => {
+  const draft = {};
+  const fields = [
+    h('p.quiet', null, prose(setting.about)),
+    isFamily(setting) && drawField('Name', h('input', { name: 'member', required: true })),
+    drawValueFields(setting, draft),
+    drawField('Undo after', h('input', { name: 'expires' }), 'Optional. For a temporary change, enter a time such as 10m.'),
+  ];
+  const save = async (refusal) => {
+    const form = await openDialog(formatTitle(all, setting.key), [refusal, fields], { yes: 'Save', no: 'Discard' });
+    if (!form) return;
+    try {
+      await storeSecrets(draft);
+      const key = setting.key.replace('*', () => form.get('member').trim());
+      await changeSetting(all, key, draft.value, form.get('expires').trim() || null);
+    } catch (error) {
+      if (!(error instanceof Problem)) throw error;
+      await save(drawProblem(error, 'The setting was not changed'));
+    }
+  };
+  await save(null);
+};
+
+const renderSetting = (all, setting) => {
+  const { key, about, value, schema, who, at, until } = setting;
+  const origin = who ? [`Set by ${who} `, when(at), until && [', ends ', when(until)]] : value !== null && 'Default';
+  return h('div.cause.setting', { 'data-key': key },
+    h('div', null, h('h3', { title: key }, formatTitle(all, key)), h('p.quiet', null, prose(about))),
+    h('div', null, !isFamily(setting) && [h('p', null, formatValue(value, schema)), h('p.note', null, origin)]),
+    h('span.actions', null,
+      who && button('Reset', () => changeSetting(all, key, null), ADMIN),
+      button(isFamily(setting) ? 'Add' : 'Edit', () => editSetting(all, setting), ADMIN)));
+};
+
+const findSection = ({ key }) =>
+  Object.keys(SECTIONS).find((title) => SECTIONS[title].includes(key.split('.')[0])) ?? 'Other';
+
+const renderValues = async () => {
+  const { revision, settings: all, nodes } = await get('/v1/config');
+  const apart = nodes.filter((node) => !node.in_step);
+  const renderSection = (title) =>
+    card(title, all.filter((setting) => findSection(setting) === title).map((setting) => renderSetting(all, setting)));
   return [
-    h('p', null, `Revision ${now.revision} is in use on ${now.nodes.length - apart.length} of ${count(now.nodes.length, 'node')}.`,
+    h(apart.length ? 'p.notice' : 'p.quiet', null,
+      `Revision ${revision} is in use on ${nodes.length - apart.length} of ${count(nodes.length, 'node')}.`,
       apart.map((node) => ` ${node.name} ${node.revision === null ? 'is away' : 'has other values'}.`)),
-    card('Change a setting', form()),
-    card('Values', table([['Key'], ['Value'], ['Changed'], ['Actions', 'number']], now.settings.toSorted((one, other) => !one.who - !other.who).map(valueRow))),
-    card('History', table([['Revision'], ['Who'], ['Changes'], ['Actions']], history.map(revisionRow), 'Nothing was changed yet.')),
+    Object.keys(SECTIONS).map(renderSection),
   ];
 };
 
-const text = (value) => (value === null ? 'not set' : JSON.stringify(value));
-const line = ({ key, before, after }) => `${key}: ${text(before)} → ${text(after)}`;
-const parsed = (typed) => {
-  try {
-    return JSON.parse(typed);
-  } catch {
-    return typed;
-  }
-};
-
-const change = async (key, value, expires = null) => {
-  const { changes: [made] } = await ask('PATCH', '/v1/config', JSON.stringify({ changes: { [key]: value }, expires }));
-  if (made) say(line(made), { undo: { label: 'Undo', work: () => change(key, made.before) } });
-  else say('Nothing was changed.');
-};
-
-const form = () => {
-  const save = (event) => {
-    event.preventDefault();
-    const { key, value, expires } = Object.fromEntries(new FormData(event.target));
-    attempt(() => change(key.trim(), parsed(value), expires.trim() || null));
-  };
-  return h('form', { id: 'setting', onsubmit: save }, h('div.fields', null,
-    h('label', null, 'Key', h('input', { name: 'key', required: true })),
-    h('label', null, 'Value, as text or JSON', h('input', { name: 'value', required: true })),
-    h('label', null, 'Undo it after a time, such as 10m', h('input', { name: 'expires' }))),
-    h('button.primary', null, 'Save'));
-};
-
-const edit = ({ key, value }) => {
-  const fields = document.getElementById('setting').elements;
-  fields.key.value = key.replace('*', '');
-  fields.value.value = value === null ? '' : text(value);
-  fields[key.endsWith('*') ? 'key' : 'value'].focus();
-};
-
-const valueRow = (setting) => ({
-  key: setting.key,
-  cells: [
-    [h('code', null, setting.key), h('div.quiet', null, prose(setting.about))],
-    h('code', null, text(setting.value)),
-    setting.who && [`${setting.who}, `, when(setting.at), setting.until && h('div', null, 'ends ', when(setting.until))],
-    [h('button', { onclick: () => edit(setting) }, 'Edit'), ' ', setting.who && button('Unset', () => change(setting.key, null))],
-  ],
-});
-
-const rollBack = async (revision) => {
+const rollBack = async (all, revision) => {
   const { changes } = await post('/v1/config/rollback?plan=true', { revision });
-  if (!changes.length) say('The settings have these values already.');
-  else if (await confirmed(`Go back to revision ${revision}? ${changes.map(line).join('; ')}`, 'Roll back')) {
-    await post('/v1/config/rollback', { revision });
-  }
+  if (!changes.length) return say('The settings have these values already.');
+  const list = h('ul', null, changes.map((change) => h('li', null, describeChange(all, change))));
+  const isConfirmed = await openDialog(`Roll back to revision ${revision}?`, list, { yes: 'Roll back', no: 'Keep the values' });
+  return isConfirmed && post('/v1/config/rollback', { revision });
 };
 
-const revisionRow = ({ revision, node, who, at, changes }, place) => ({
-  key: `${revision} ${node}`,
-  cells: [
-    String(revision),
-    [`${who}, `, when(at)],
-    changes.map((each) => h('div', null, line(each), each.lost_to && h('span.error', null, ` lost to ${each.lost_to}`))),
-    place > 0 && button('Roll back to this', () => rollBack(revision)),
-  ],
-});
+const renderHistory = async () => {
+  const [{ settings: all }, history] = await Promise.all([get('/v1/config'), get('/v1/config/history')]);
+  const renderChange = (change) =>
+    h('p', null, describeChange(all, change), change.lost_to && h('span.error', null, ` lost to ${change.lost_to}`));
+  const toRow = ({ revision, node, who, at, changes }, index) => ({
+    key: `${revision} ${node}`,
+    cells: [
+      String(revision),
+      [who, h('p.note', null, when(at))],
+      changes.map(renderChange),
+      index > 0 && button('Roll back to this', () => rollBack(all, revision), ADMIN),
+    ],
+  });
+  const empty = emptyState('clock', 'Nothing was changed yet', 'Each change of a value appears here, and can be undone.');
+  return card(null, table([['Revision'], ['Who'], ['Changes'], ['', 'number']], history.map(toRow), empty));
+};
+
+/** Show a notice for each value that ends by itself. */
+export const renderTemporarySettings = async () => {
+  const { settings: all } = await get('/v1/config');
+  return all.filter(({ until }) => until).map(({ key, value, schema, who, until }) => h('p.notice', null,
+    `${who} has set `,
+    h('a', { href: '#/settings' }, formatTitle(all, key)),
+    ` to ${formatValue(value, schema)}. That ends `, when(until), '.'));
+};
+
+/** The view `#/settings[/PART]`. */
+export const settings = ({ ref }) =>
+  tabs(pageTitle('Settings', 'They apply to the whole mesh at once, without a restart.'), '#/settings', ref, [
+    ['', 'Values', renderValues],
+    ['history', 'History', renderHistory],
+    ['tenants', 'Tenants', renderTenants],
+    ['tokens', 'Tokens', renderTokens],
+    ['audit', 'Audit', renderAudit],
+    ['backup', 'Backup', renderBackup],
+  ]);

@@ -1,129 +1,180 @@
-// All tasks: found and sorted by the node, changed many at once.
+// The list of tasks. The nodes filter and sort it, and one request fills a whole page.
 
 import { button, confirmed, control, say, slowDown } from './act.js';
 import { get, post } from './api.js';
 import { h } from './dom.js';
-import { bar, count, duration, number, state, when } from './show.js';
+import { hasRole } from './role.js';
+import { capitalize, card, count, emptyState, number, pageTitle } from './show.js';
+import { renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName } from './task-cells.js';
+import { countTasks } from './verdict.js';
 
 const COLUMNS = [
-  ['name', 'Task'], ['state', 'State'], ['progress', 'Progress', 'wide'], ['-records', 'Records', 'number'],
-  ['-rate', 'Per second', 'number wide'], ['-lag', 'Lag', 'number wide'], ['next', 'Next run', 'wide'], ['-updated', 'Changed', 'wide'],
+  { title: 'Task', order: 'name', kind: 'col-name', render: renderTaskName },
+  { title: 'Source and destination', kind: 'col-route', render: renderRoute },
+  { title: 'Schedule', order: 'next', kind: 'col-schedule', render: renderSchedule },
+  { title: 'Status', order: 'state', kind: 'col-status', render: renderStatus },
+  { title: 'Data as of', order: '-lag', kind: 'col-freshness', render: renderFreshness },
+  { title: 'Last runs', order: '-updated', kind: 'col-runs', render: renderRunStrip },
 ];
+const STATES = ['failed', 'partial', 'running', 'pending', 'scheduled', 'paused', 'succeeded', 'cancelled'];
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
-const LIMIT = 100;
-const CAUSES = 10;
-const SORTED = 2000; // a node cannot sort more tasks, so it tries only if you ask
+const PAGE_SIZE = 50;
+const MAX_CAUSES = 10;
 
-const total = (mesh) => Object.values(mesh.tasks).reduce((a, b) => a + b, 0);
+/** A node cannot sort more tasks than this, so the page asks for an order only if the user does. */
+export const MAX_SORTED_TASKS = 2000;
 
 const marked = new Set();
 
-export const tasks = async ({ mesh, query, refresh }) => {
-  const filter = { state: query.get('state'), name: query.get('name'), tenant: query.get('tenant'), last_run: query.get('last_run') };
-  const sort = query.get('sort') ?? (!filter.name && (mesh.tasks[filter.state] ?? total(mesh)) > SORTED ? '' : '-updated');
-  const cause = query.get('cause');
-  const groups = cause || filter.last_run || filter.state === 'failed' ? (await get('/v1/failures')).groups : [];
-  const page = cause ? await failedFor(groups.find((group) => group.cause === cause), { ...filter, sort })
-    : await get('/v1/tasks', { ...filter, sort, limit: LIMIT, cursor: query.get('cursor') });
-  const shown = new Set(page.items.map((task) => task.id));
-  for (const id of marked) if (!shown.has(id)) marked.delete(id);
-  const go = (changes) => {
-    const next = new URLSearchParams(query);
-    next.delete('cursor');
-    for (const [name, value] of Object.entries(changes)) value ? next.set(name, value) : next.delete(name);
-    location.hash = `#/tasks?${next}`;
-  };
-  return [
-    h('h1', null, 'Tasks'),
-    filters(mesh, filter, go),
-    (cause || groups.length > 0) && h('div.chips', null, ['', ...groups.slice(0, CAUSES).map((group) => group.cause)].map((text) =>
-      h('button.chip', { title: text, 'aria-pressed': String((cause ?? '') === text), onclick: () => go({ cause: text }) }, text || 'any cause'))),
-    actions(page, filter, refresh),
-    page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
-    page.partial && h('p.notice', null, `Tasks may be missing: no node answered for ${count(page.missing.length, 'slot')}.`),
-    page.items.length ? list(page.items, sort, go, refresh) : h('p.quiet', null, 'No task matches.'),
-    h('div.actions', null,
-      query.get('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
-      page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page')),
-  ];
+/** Say that there are no tasks, and how to create the first. */
+export const renderNoTasks = () => card(null, hasRole('operator')
+  ? emptyState('tasks', 'There are no tasks yet',
+    'A task copies data from a database, an API or files to a destination: once, on a schedule, or continuously.',
+    h('a.button.primary', { href: '#/new' }, 'Create your first task'))
+  : emptyState('tasks', 'There are no tasks yet', 'Your role can only look. Ask an operator to create a task.'));
+
+/** Show tasks as a table without controls. */
+export const renderTaskTable = (items) =>
+  renderTable(COLUMNS.map(({ title, kind }) => h('th', { class: kind, scope: 'col' }, title)), items, () => null);
+
+const renderTable = (headings, items, renderFirstCell) => {
+  const renderRow = (task) => h('tr', { 'data-key': task.id },
+    renderFirstCell(task),
+    COLUMNS.map(({ kind, render }) => h('td', { class: kind }, render(task))));
+  return h('div.scroll', null, h('table.tasks', null,
+    h('thead', null, h('tr', null, headings)),
+    h('tbody', null, items.map(renderRow))));
 };
 
-/** The node knows the causes of the 1000 tasks that failed last. `ids`: all that match. */
-const failedFor = async (group, query) => {
-  const found = await get('/v1/tasks', { ...query, last_run: 'failed', sort: query.sort || '-updated', limit: 1000 });
-  const items = found.items.filter(({ id }) => group?.tasks[id]);
-  return { ...found, next: null, items: items.slice(0, LIMIT), ids: items.map(({ id }) => id) };
+const changeQuery = (query, changes) => {
+  const next = new URLSearchParams(query);
+  next.delete('cursor');
+  for (const [name, value] of Object.entries(changes)) {
+    if (value) next.set(name, value);
+    else next.delete(name);
+  }
+  location.hash = `#/tasks?${next}`;
 };
 
-const filters = (mesh, filter, go) =>
-  h('div.filters', null,
-    search('Name, such as feed-*', filter.name, (text) => go({ name: pattern(text) })),
-    search('Tenant', filter.tenant, (text) => go({ tenant: text })),
-    h('button.chip', { 'aria-pressed': String(Boolean(filter.last_run)), onclick: () => go({ last_run: !filter.last_run && 'failed' }) }, 'last run failed'),
-    h('div.chips', null, ['', ...Object.keys(mesh.tasks)].map((word) =>
-      h('button.chip', { 'aria-pressed': String((filter.state ?? '') === word), onclick: () => go({ state: word }) },
-        word ? state(word) : 'all', ' ', number(word ? mesh.tasks[word] : total(mesh))))));
+/** The nodes know the causes of the 1000 tasks that failed last. `ids` lists all of them that have this cause. */
+const fetchFailedTasks = async (group, query) => {
+  const page = await get('/v1/tasks', { ...query, last_run: 'failed', sort: query.sort || '-updated', limit: 1000 });
+  const items = page.items.filter(({ id }) => group?.tasks[id]);
+  return { ...page, next: null, items: items.slice(0, PAGE_SIZE), ids: items.map(({ id }) => id) };
+};
 
-const search = (label, value, work) => h('input', {
-  type: 'search', placeholder: label, 'aria-label': label, value: value ?? '', onchange: (event) => work(event.target.value.trim()),
+const renderChip = (label, isPressed, onclick, title) =>
+  h('button.chip', { 'aria-pressed': String(isPressed), onclick, title }, label);
+
+const renderSearch = (label, value, search) => h('input', {
+  type: 'search',
+  placeholder: label,
+  'aria-label': label,
+  value: value ?? '',
+  onchange: (event) => search(event.target.value.trim()),
 });
 
-const pattern = (text) => (!text || text.includes('*') ? text : `*${text}*`);
-
-/** For the marked tasks; without any, for all that match the filter. */
-const actions = (page, filter, refresh) => {
-  const all = !marked.size;
-  const act = async (action) => {
-    if (!all) return control(action, [...marked]);
-    if (page.ids) return control(action, page.ids);
-    const given = Object.entries(filter).filter(([, value]) => value);
-    const what = given.length ? 'all tasks that match' : 'ALL tasks of the mesh';
-    if (!(await confirmed(`${action[0].toUpperCase()}${action.slice(1)} ${what}?`, action))) return undefined;
-    const apply = async (verb, to, undo) => say(`${count((await post(`/v1/tasks:${verb}?${new URLSearchParams(to)}`)).told, 'task')} changed.`, { undo });
-    const resume = () => apply('resume', { ...Object.fromEntries(given), state: 'paused' });
-    return apply(action, given.length ? given : { all: true }, action === 'pause' && { label: 'Resume all that match', work: resume });
-  };
-  return h('div.actions', null,
-    h('span', null, all ? (page.next ? 'All that match:' : `All ${number((page.ids ?? page.items).length)}:`) : `${number(marked.size)} marked:`),
-    ACTIONS.map((action) => button(action, () => act(action), { disabled: !page.items.length })),
-    !all && button('slow down', () => slowDown(page.items.filter(({ id }) => marked.has(id)))),
-    !all && h('button.plain', { onclick: () => { marked.clear(); refresh(); } }, 'unmark'));
+const renderFilters = (mesh, filter, go) => {
+  const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
+  const states = STATES.filter((word) => mesh.tasks[word] || word === filter.state);
+  const renderStateChip = (word) => renderChip(
+    [capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))], filter.state === word, () => go({ state: word }));
+  return h('div.filters', null,
+    renderSearch('Search by name', filter.name, (text) => go({ name: toPattern(text) })),
+    !mesh.tenant && renderSearch('Tenant', filter.tenant, (text) => go({ tenant: text })),
+    renderChip(['All ', h('b', null, number(countTasks(mesh)))], !filter.state, () => go({ state: '' })),
+    states.map(renderStateChip),
+    renderChip('Last run failed', Boolean(filter.last_run), () => go({ last_run: !filter.last_run && 'failed' })));
 };
 
-const list = (items, sort, go, refresh) => {
-  const mark = (ids, on) => {
-    for (const id of ids) on ? marked.add(id) : marked.delete(id);
+const renderCauses = (groups, chosen, go) => h('div.chips', null,
+  renderChip('Any cause', !chosen, () => go({ cause: '' })),
+  groups.slice(0, MAX_CAUSES).map(({ cause }) => renderChip(cause, cause === chosen, () => go({ cause }), cause)));
+
+const controlMatching = async (action, query, undo) => {
+  const { told } = await post(`/v1/tasks:${action}?${new URLSearchParams(query)}`);
+  say(`${count(told, 'task')} changed.`, { undo });
+};
+
+/** Apply an action to the marked tasks, or without any to all that match the filter. */
+const applyAction = async (action, page, filter) => {
+  if (marked.size || page.ids) return control(action, marked.size ? [...marked] : page.ids);
+  const given = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
+  const isFiltered = Object.keys(given).length > 0;
+  const label = `${capitalize(action)} all ${isFiltered ? 'matching tasks' : 'tasks'}`;
+  if (!(await confirmed(`${label}? This includes the tasks on other pages of the list.`, label))) return undefined;
+  const resume = () => controlMatching('resume', { ...given, state: 'paused' });
+  const undo = action === 'pause' && { label: 'Resume all that match', work: resume };
+  return controlMatching(action, isFiltered ? given : { all: true }, undo);
+};
+
+const renderActions = (page, filter, refresh) => {
+  const all = page.next ? 'All that match:' : `All ${number((page.ids ?? page.items).length)}:`;
+  const markedTasks = page.items.filter(({ id }) => marked.has(id));
+  const unmark = () => {
+    marked.clear();
     refresh();
   };
-  const box = (label, ids) => h('input', {
-    type: 'checkbox', 'aria-label': label, checked: ids.every((id) => marked.has(id)),
-    onchange: (event) => mark(ids, event.target.checked),
-  });
-  const heading = ([by, title, kind]) => {
-    const word = by.replace('-', ''), now = sort.replace('-', '') === word;
-    const other = sort.startsWith('-') ? word : `-${word}`;
-    return h('th', { class: kind, scope: 'col', 'aria-sort': now && (sort.startsWith('-') ? 'descending' : 'ascending') },
-      h('button.plain', { onclick: () => go({ sort: now ? other : by }) }, title, now && (sort.startsWith('-') ? ' ↓' : ' ↑')));
-  };
-  return h('div.scroll', null, h('table.tasks', null,
-    h('thead', null, h('tr', null, h('th', null, box('Mark all', items.map((task) => task.id))), COLUMNS.map(heading))),
-    h('tbody', null, items.map((task) => row(task, box)))));
+  return h('div.actions.toolbar', null,
+    h('span.quiet', null, marked.size ? `${number(marked.size)} marked:` : all),
+    ACTIONS.map((action) => button(capitalize(action), () => applyAction(action, page, filter), { kind: 'small' })),
+    marked.size > 0 && button('Slow down', () => slowDown(markedTasks), { kind: 'small' }),
+    marked.size > 0 && h('button.plain.small', { onclick: unmark }, 'Unmark'));
 };
 
-const row = (task, box) => {
-  const { run } = task;
-  return h('tr', { 'data-key': task.id },
-    h('td', null, box(`Mark ${task.name ?? task.id}`, [task.id])),
-    h('td', null, h('a', { href: `#/tasks/${task.id}` }, task.name ?? task.id),
-      task.tenant !== 'default' && h('span.quiet', null, ` ${task.tenant}`)),
-    h('td', null, state(task.state), ' ', task.late_s > 0 && state('late'), run?.anomalies.length > 0 && state('unusual'),
-      (task.next_run_at || task.state === 'scheduled') && task.last_run === 'failed' && state('failed'),
-      task.dead_letters > 0 && h('span.state', { 'data-state': 'partial' }, count(task.dead_letters, 'dead letter')),
-      task.reason && h('p.reason', { title: task.reason }, task.reason)),
-    h('td.wide', null, bar(run?.progress)),
-    h('td.number', null, number(run?.records.written)),
-    h('td.number.wide', null, task.state === 'running' ? number(run?.rate) : '–'),
-    h('td.number.wide', null, task.lag_s === null ? '–' : duration(task.lag_s)),
-    h('td.wide', null, when(task.next_run_at)),
-    h('td.wide', null, when(task.updated_at)));
+const renderCheckbox = (label, ids, refresh) => {
+  const onchange = ({ target }) => {
+    for (const id of ids) marked[target.checked ? 'add' : 'delete'](id);
+    refresh();
+  };
+  return h('input', { type: 'checkbox', 'aria-label': label, checked: ids.every((id) => marked.has(id)), onchange });
+};
+
+const renderHeading = ({ title, order, kind }, sort, go) => {
+  if (!order) return h('th', { class: kind, scope: 'col' }, title);
+  const key = order.replace('-', '');
+  const isSorted = sort.replace('-', '') === key;
+  const [direction, arrow, reversed] = sort.startsWith('-') ? ['descending', ' ↓', key] : ['ascending', ' ↑', `-${key}`];
+  return h('th', { class: kind, scope: 'col', 'aria-sort': isSorted && direction },
+    h('button.plain', { onclick: () => go({ sort: isSorted ? reversed : order }) }, title, isSorted && arrow));
+};
+
+const renderList = (page, { filter, sort, go, refresh }) => {
+  if (!page.items.length) {
+    const clear = h('a.button', { href: '#/tasks' }, 'Show all tasks');
+    return card(null, emptyState('search', 'No task matches', 'Try another name, or remove a filter.', clear));
+  }
+  const mayChange = hasRole('operator');
+  const markAll = mayChange && h('th.col-mark', null, renderCheckbox('Mark all', page.items.map(({ id }) => id), refresh));
+  const renderMark = (task) =>
+    mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${task.name ?? task.id}`, [task.id], refresh));
+  return card(null,
+    mayChange && renderActions(page, filter, refresh),
+    renderTable([markAll, COLUMNS.map((column) => renderHeading(column, sort, go))], page.items, renderMark));
+};
+
+/** The view `#/tasks`. Its filters, its order and its page are kept in the address. */
+export const tasks = async ({ mesh, query, refresh }) => {
+  const filter = Object.fromEntries(['state', 'name', 'tenant', 'last_run'].map((key) => [key, query.get(key)]));
+  const sort = query.get('sort') ?? (countTasks(mesh) > MAX_SORTED_TASKS ? '' : 'name');
+  const cause = query.get('cause');
+  const groups = cause || filter.last_run || filter.state === 'failed' ? (await get('/v1/failures')).groups : [];
+  const page = cause
+    ? await fetchFailedTasks(groups.find((group) => group.cause === cause), { ...filter, sort })
+    : await get('/v1/tasks', { ...filter, sort, limit: PAGE_SIZE, cursor: query.get('cursor') });
+  for (const id of marked) if (!page.items.some((task) => task.id === id)) marked.delete(id);
+  const title = pageTitle('Tasks', 'What is copied from where to where, and how fresh it is.');
+  if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];
+  const go = (changes) => changeQuery(query, changes);
+  return [
+    title,
+    renderFilters(mesh, filter, go),
+    (cause || groups.length > 0) && renderCauses(groups, cause, go),
+    page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
+    page.partial && h('p.notice', null, `Tasks may be missing: no node answered for ${count(page.missing.length, 'slot')}.`),
+    renderList(page, { filter, sort, go, refresh }),
+    h('div.actions', null,
+      query.has('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
+      page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page')),
+  ];
 };

@@ -1,0 +1,119 @@
+// The parts of a task's row: source and destination, schedule, status, freshness, and the last runs.
+
+import { h } from './dom.js';
+import { icon } from './icons.js';
+import { bar, count, duration, formatExactTime, number, state, when } from './show.js';
+
+const STRIP_LENGTH = 12;
+const WEEKDAYS = ['Sundays', 'Mondays', 'Tuesdays', 'Wednesdays', 'Thursdays', 'Fridays', 'Saturdays', 'Sundays'];
+const INTERVAL_UNITS = { s: 's', m: 'min', h: 'h', d: 'd', w: 'weeks' };
+const GOOD_RUNS = ['succeeded', 'partial'];
+
+const renderNote = (...content) => h('div.note', null, content);
+
+/** Show the name of a task as a link to it. */
+export const renderTaskName = (task) => [
+  h('a.name', { href: `#/tasks/${task.id}` }, task.name ?? task.id),
+  task.tenant !== 'default' && renderNote(task.tenant),
+];
+
+const renderEndpoint = ({ system, place, objects }, more = 0) => {
+  const detail = [place, objects].filter(Boolean).join(' · ');
+  return h('div.endpoint', { title: `${system} ${detail}` },
+    h('div', null, system, more > 0 && h('span.quiet', null, ` +${more}`)),
+    renderNote(detail));
+};
+
+/** Show where a task reads and where it writes. */
+export const renderRoute = ({ source, sinks }) =>
+  h('div.route', null,
+    renderEndpoint(source),
+    icon('arrow'),
+    h('span.hidden', null, 'to'),
+    renderEndpoint(sinks[0], sinks.length - 1));
+
+/** Put the common cron expressions into words. Returns null for the others. */
+const describeCron = (cron, timezone) => {
+  const [, step] = /^\*\/(\d+) \* \* \* \*$/.exec(cron) ?? [];
+  if (step) return `Every ${step} min`;
+  if (/^\d+ \* \* \* \*$/.test(cron)) return 'Hourly';
+  const [, minute, hour, day] = /^(\d+) (\d+) \* \* (\*|[0-7]|1-5)$/.exec(cron) ?? [];
+  if (!day) return null;
+  const days = { '*': 'Daily', '1-5': 'Weekdays' }[day] ?? WEEKDAYS[day];
+  const zone = timezone.split('/').pop().replaceAll('_', ' ');
+  return `${days} ${hour.padStart(2, '0')}:${minute.padStart(2, '0')} ${zone}`;
+};
+
+const describeSchedule = ({ spec, source, changes }) => {
+  const { schedule, after, timezone = 'UTC' } = spec;
+  if (schedule?.startsWith('every ')) {
+    return schedule.replace('every', 'Every').replace(/(\d) ?([smhdw])\b/g, (_, n, unit) => `${n} ${INTERVAL_UNITS[unit]}`);
+  }
+  if (schedule) return describeCron(schedule, timezone) ?? h('code', null, schedule);
+  if (after) return `After ${after.join(', ')}`;
+  const idleTimeout = spec.source.idle_timeout;
+  const followsLog = changes || source.plugin.endsWith('-changes');
+  return idleTimeout === 'never' || (followsLog && idleTimeout === undefined) ? 'Continuous' : 'Once';
+};
+
+/** Show when a task runs, and when it runs next. */
+export const renderSchedule = (task) => [
+  h('div', { title: task.spec.schedule }, describeSchedule(task)),
+  task.next_run_at && renderNote('next ', when(task.next_run_at)),
+];
+
+const isFailing = (task) =>
+  task.last_run === 'failed' && task.state !== 'paused' && (task.next_run_at || task.state === 'scheduled');
+
+/** Show the state of a task, and all that is wrong with it. */
+export const renderStatus = (task) => {
+  const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
+  const isIncomplete = task.state === 'scheduled' && task.last_run === 'partial';
+  const problem = isFailing(task) || task.state === 'failed' || isIncomplete ? task.last_error : null;
+  const reason = problem ?? (task.state === 'scheduled' && task.reason?.startsWith('last run ') ? null : task.reason);
+  const replacesState = task.state === 'scheduled' && (isFailing(task) || isIncomplete);
+  return [
+    h('div.badges', null,
+      isFailing(task) && state('failing'),
+      isIncomplete && state('partial'),
+      !replacesState && state(task.state),
+      task.late_s > 0 && state('late'),
+      stopped > 0 && state('stopped', `${count(stopped, 'stream')} stopped`),
+      task.run?.anomalies.length > 0 && state('unusual'),
+      task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter'))),
+    reason && h('div.note.cut', { title: reason }, reason),
+  ];
+};
+
+/** Show how old the copy is. */
+export const renderFreshness = (task) => {
+  const lag = task.changes?.lag_s ?? null;
+  if (lag !== null) return [h('div', null, lag < 1 ? 'Live' : `${duration(lag)} behind`), renderNote('replication')];
+  const lastGood = task.recent_runs.findLast((run) => GOOD_RUNS.includes(run.state));
+  const knowsAllRuns = task.recent_runs.length > 0 && task.recent_runs.length < STRIP_LENGTH;
+  const hasAge = task.lag_s !== null && (lastGood || !knowsAllRuns) && task.last_run;
+  const copiedAt = hasAge ? Date.parse(task.as_of) - task.lag_s * 1000 : lastGood?.finished_at;
+  return [
+    h('div', null, copiedAt ? when(copiedAt) : h('span.quiet', null, 'No data yet')),
+    task.late_s > 0 && h('div.note.error', null, `${duration(task.late_s)} late`),
+  ];
+};
+
+const describeRun = ({ state: outcome, finished_at: end, written }) =>
+  `${outcome}, ${count(written, 'record')}, ${formatExactTime(end)}`;
+
+const renderRunNote = ({ state: taskState, run, recent_runs: runs }) => {
+  if (taskState !== 'running' || !run) return runs.length > 0 && renderNote(count(runs.at(-1).written, 'record'));
+  return renderNote(run.progress ? bar(run.progress) : count(run.records.written, 'record'));
+};
+
+/** Show a mark for each of the last runs, the newest on the right. */
+export const renderRunStrip = (task) => {
+  const ended = task.recent_runs.map((run) => h('i', { 'data-state': run.state, title: describeRun(run) }));
+  const running = task.state === 'running' ? [h('i', { 'data-state': 'running', title: 'running now' })] : [];
+  const marks = [...ended, ...running].slice(-STRIP_LENGTH);
+  const blanks = Array.from({ length: STRIP_LENGTH - marks.length }, () => h('i'));
+  const failed = task.recent_runs.filter((run) => run.state === 'failed').length;
+  const label = `${number(failed)} of the last ${count(task.recent_runs.length, 'run')} failed`;
+  return [h('a.run-strip', { href: `#/tasks/${task.id}/runs`, 'aria-label': label }, blanks, marks), renderRunNote(task)];
+};
