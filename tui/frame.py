@@ -19,6 +19,7 @@ from tui.panels import (
     render_shards,
     render_state,
     render_status_line,
+    render_streams,
     render_tabs,
     render_tasks,
 )
@@ -106,6 +107,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
     facts = {
         "state": render_state(row.state),
+        "copies": f"{row.source}  →  {row.sink}",
         "progress": render_bar(row.progress, 40),
         "records": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
         **view.describe_forecast(task),
@@ -113,6 +115,20 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "note": row.note or "-",
     }
     yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
-    height = lines_left - len(facts) - 2 - BORDER_LINES
-    states = task.run.shards if task.run else {}
-    yield render_shards(view.build_shard_rows(snapshot), states, height=height, cursor=ui.cursor)
+    yield from _render_task_lists(snapshot, ui, task.run.shards if task.run else {}, lines_left - len(facts) - 2)
+
+
+def _render_task_lists(
+    snapshot: Snapshot, ui: UiState, states: Mapping[str, int], lines_left: int
+) -> Iterable[RenderableType]:
+    """Render the streams and the shards. If there is room for only one list, it is the one with the focus."""
+    streams, on_streams = view.build_stream_rows(snapshot.streams), ui.focus == "streams"
+    stream_lines = min(len(streams), (lines_left + 1) // 2 - BORDER_LINES)
+    if lines_left < 2 * (BORDER_LINES + 1):
+        stream_lines = max(1, lines_left - BORDER_LINES) if on_streams else 0
+    if stream_lines > 0:
+        yield render_streams(streams, height=stream_lines, cursor=ui.cursor if on_streams else None)
+        lines_left -= stream_lines + BORDER_LINES
+    if lines_left > 0 or not on_streams:
+        rows, cursor = view.build_shard_rows(snapshot), None if on_streams else ui.cursor
+        yield render_shards(rows, states, height=lines_left - BORDER_LINES, cursor=cursor)

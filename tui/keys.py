@@ -12,7 +12,7 @@ VIEWS = ("tasks", "nodes", "events", *MESH_PAGES)
 SETTINGS = ("priority", "rate")
 HELP = (
     ("↑ ↓ j k", "move; also PgUp PgDn, and Home End or g G"),
-    ("Enter Esc Tab", "look into a node or task; back; members or tasks"),
+    ("Enter Esc Tab", "look into a node or task; back; the other list"),
     ("/", "filter: a state, or a part of a name"),
     ("s", "sort by " + ", ".join(view.SORTS)),
     (":", " ".join(VIEWS)),
@@ -152,6 +152,8 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return _open_selection(ui, snapshot)
     if key == "tab" and ui.screen == "cluster":
         return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
+    if key == "tab" and ui.screen == "task" and snapshot.streams:
+        return replace(ui, focus="streams" if ui.focus == "tasks" else "tasks", cursor=0)
     if key == "esc":
         return _go_back(ui)
     if key in "123456789"[: ui.meshes] and ui.meshes > 1:
@@ -176,7 +178,7 @@ def _go_back(ui: UiState) -> UiState:
 
 def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
     if ui.screen == "task":
-        return len(snapshot.shards)
+        return len(snapshot.streams if ui.focus == "streams" else snapshot.shards)
     if ui.focus == "members":
         return len(view.build_member_rows(snapshot))
     return len(view.build_task_rows(snapshot, ui))

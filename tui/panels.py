@@ -3,7 +3,7 @@
 - state colours and progress bars
 - the header: health, rates, backlog, sparkline, and the source and age of the data
 - the members of the mesh: state, slots, load
-- tasks with their progress, and the shards of one task
+- tasks with their progress, and the streams and shards of one task
 - the latest events, the help, and the bottom line
 """
 
@@ -22,6 +22,7 @@ from tui.view import (
     MemberRow,
     ShardRow,
     Snapshot,
+    StreamRow,
     Tab,
     TaskRow,
     UiState,
@@ -40,6 +41,9 @@ COLOURS = {
     "running": "cyan",
     "leased": "cyan",
     "succeeded": "green",
+    "streaming": "green",
+    "stopped": "red",
+    "missing": "red",
     "late": "red",
     "blocked": "red",
     "unusual": "yellow",
@@ -53,9 +57,17 @@ BORDER_LINES = 3
 """Lines that a list needs in addition to its rows: two borders and the column names."""
 MIN_TEXT_WIDTH = 10
 """Minimum width of a truncated name or note, in characters."""
-WIDE_SCREEN = 120
-"""The terminal width from which the columns in `OPTIONAL_COLUMNS` are shown."""
-OPTIONAL_COLUMNS = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
+WIDE_SCREEN, VERY_WIDE_SCREEN = 120, 170
+"""Terminal widths from which more columns are shown."""
+ROUTE_COLUMN = "source → sink"
+MIN_SCREEN_WIDTHS = {
+    **dict.fromkeys(("region", "memory", "slots", "queued", "steward", "attempt", "position", "key"), WIDE_SCREEN),
+    **dict.fromkeys(("source", "sink"), VERY_WIDE_SCREEN),
+    **dict.fromkeys(("rate", "eta"), 100),
+    **dict.fromkeys(("mode", "pr"), 150),
+}
+"""Column -> the terminal width from which it is shown. `ROUTE_COLUMN` stands in for source and sink."""
+MAX_ENDPOINT_WIDTH = 28
 NUMERIC_COLUMNS = frozenset(
     {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
 )
@@ -147,11 +159,15 @@ class Listing(Generic[Row]):
         widths = {
             position: max([len(name), *(len(cells[position]) for cells in rows)])
             for position, name in enumerate(self.columns)
-            if name and (screen >= WIDE_SCREEN or name not in OPTIONAL_COLUMNS)
+            if name and _is_column_shown(name, screen)
         }
         left = screen - 2 - sum(width + 2 for width in widths.values())
         widths[0] = min(widths[0], max(MIN_TEXT_WIDTH, widths[0] + left))
         return widths | ({len(self.columns) - 1: left - 2} if left > MIN_TEXT_WIDTH else {})
+
+
+def _is_column_shown(name: str, screen: int) -> bool:
+    return screen < VERY_WIDE_SCREEN if name == ROUTE_COLUMN else screen >= MIN_SCREEN_WIDTHS.get(name, 0)
 
 
 def _shorten_middle(name: Text | str, width: int) -> Text | str:
@@ -171,7 +187,21 @@ def _render_member_cells(row: MemberRow) -> Cells:
 
 
 def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: str) -> Listing[TaskRow]:
-    columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
+    columns = (
+        "task",
+        "state",
+        ROUTE_COLUMN,
+        "source",
+        "sink",
+        "mode",
+        "pr",
+        "progress",
+        "records",
+        "rate",
+        "eta",
+        "steward",
+        "",
+    )
     cursor = ui.cursor if ui.focus == "tasks" else None
     return Listing(columns, rows, lambda row: _render_task_cells(row, ui.marks), cursor, title, height)
 
@@ -180,11 +210,23 @@ def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
     progress = render_state(row.trouble) if row.trouble else render_bar(row.progress, 8)
     facts = (row.mode, row.priority, progress, row.records, row.rate, row.eta)
     name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
-    return [name, render_state(row.state), *facts, render_plain(row.steward), render_plain(row.note)]
+    ends = (_shorten_middle(render_plain(text), MAX_ENDPOINT_WIDTH) for text in (row.route, row.source, row.sink))
+    return [name, render_state(row.state), *ends, *facts, render_plain(row.steward), render_plain(row.note)]
+
+
+def render_streams(rows: Sequence[StreamRow], *, height: int, cursor: int | None) -> Listing[StreamRow]:
+    columns = ("stream", "state", "read", "key", "cursor", "records", "")
+    title = f"streams  {format_counts(row.state for row in rows)}"
+    return Listing(columns, rows, _render_stream_cells, cursor, title, height)
+
+
+def _render_stream_cells(row: StreamRow) -> Cells:
+    details = map(render_plain, (row.mode, row.key, row.cursor, row.records, row.note))
+    return [render_plain(row.name), render_state(row.state), *details]
 
 
 def render_shards(
-    rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int
+    rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int | None
 ) -> Listing[ShardRow]:
     """Render the list of shards. `states`: the counts over all shards. `rows` may hold only the first shards."""
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")

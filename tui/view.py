@@ -36,7 +36,7 @@ class ControlCommand(NamedTuple):
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The latest data from the mesh. `fetched`: when, in seconds of the caller's clock; None before the first answer.
 
-    `task`, `shards`: the open task and its shards. `history`: records/s of the last answers, oldest first.
+    `task`, `streams`, `shards`: the open task. `history`: records/s of the last answers, oldest first.
     `url`: the node that answered. `trouble`: why the last attempt failed; None if it succeeded.
     `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
     """
@@ -44,6 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     cluster: Cluster | None = None
     tasks: tuple[Task, ...] = ()
     task: Task | None = None
+    streams: tuple[StreamStatus, ...] = ()
     shards: tuple[Shard, ...] = ()
     events: tuple[str, ...] = ()
     history: tuple[float, ...] = ()
@@ -73,7 +74,7 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
 
     screen: Screen = "cluster"
     ref: str = ""
-    focus: Literal["members", "tasks"] = "tasks"
+    focus: Literal["members", "tasks", "streams"] = "tasks"
     cursor: int = 0
     cursor_before: int = 0
     filter: str = ""
@@ -130,7 +131,10 @@ class MemberRow(NamedTuple):
 
 
 class TaskRow(NamedTuple):
-    """`trouble`: a word for a problem that the state does not show: late, failed, blocked or unusual."""
+    """`trouble`: a word for a problem that the state does not show: late, failed, blocked or unusual.
+
+    `route`: `source` and `sink` in short, for a narrow screen.
+    """
 
     id: str
     name: str
@@ -146,6 +150,7 @@ class TaskRow(NamedTuple):
     trouble: str
     source: str = "-"
     sink: str = "-"
+    route: str = "-"
 
 
 class StreamRow(NamedTuple):
@@ -323,6 +328,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         trouble=_classify_task_trouble(task),
         source=format_endpoint(task.source) if task.source else "-",
         sink=", ".join(map(format_endpoint, task.sinks)) or "-",
+        route=f"{task.source.system} → {task.sinks[0].system}" if task.source and task.sinks else "-",
     )
 
 

@@ -93,6 +93,7 @@ TENANTS: Setting[TenantPolicy | None] = Setting(
     TenantPolicy,
     None,
     "The weight, quotas and grants of a tenant. Change them with `collect tenant set`.",
-    check=_check_tenant_policy, title='Tenant',
+    check=_check_tenant_policy,
+    title="Tenant",
 )
 """Each tenant is a setting, so its changes have a history and merge like any other."""

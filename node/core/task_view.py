@@ -193,7 +193,9 @@ class TaskReader:
         for name in self._list_run_names()[-MAX_RECENT_RUNS - 1 :]:
             if name == FIRST_RUN and (bulk := self.group.find_outcome(self.id.group_index)):
                 outcomes.append(RunOutcome(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
-            elif (fact := merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)) and fact.state in merge.TERMINAL:
+            elif (
+                fact := merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
+            ) and fact.state in merge.TERMINAL:
                 outcomes.append(RunOutcome(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
         return outcomes[-MAX_RECENT_RUNS:]
 

@@ -93,7 +93,8 @@ class BrowserTab:
         width, height = PHONE if phone else DESKTOP
         await self.page.emulate_media(color_scheme=scheme)
         await self._resize(width, height)
-        await self._resize(width, await self.page.evaluate("document.documentElement.scrollHeight"))
+        if not await self.page.locator("dialog").count():
+            await self._resize(width, await self.page.evaluate("document.documentElement.scrollHeight"))
         await self.page.screenshot(path=Path(folder, f"{name}.png"), caret="initial")
         await self._resize(*DESKTOP)
         await self.page.emulate_media(color_scheme="light")

@@ -54,7 +54,9 @@ async def test_the_page_tells_whether_the_data_is_complete_and_the_nodes_are_wel
     await execute_sql(f"{postgresql}/postgres", *(f"CREATE DATABASE {name}" for name in DATABASES))
     shop, warehouse = (f"{postgresql}/{name}" for name in DATABASES)
     await execute_sql(shop, SHOP)
-    mesh = Mesh(tmp_path, list(REGIONS), place=lambda name: NodeSetup(flags=("--profile", "lan", "--region", REGIONS[name])))
+    mesh = Mesh(
+        tmp_path, list(REGIONS), place=lambda name: NodeSetup(flags=("--profile", "lan", "--region", REGIONS[name]))
+    )
     async with mesh, mesh.nodes[0].open_client() as client, launch_chromium() as browser, new_tab(browser) as tab:
         await tab.sign_in(mesh.nodes[0].url, client)
         await tab.wait_for_text("Create your first task")
@@ -107,6 +109,7 @@ async def cause_problems(tab: BrowserTab, client: AsyncClient, root: Path, shop:
     await execute_sql(warehouse, "DELETE FROM products WHERE id <= 3")
     await client.diff("products")
     await tab.wait_for_text("1 task differs from its source")
+    await tab.page.locator(".problem", has_text="products").wait_for()
     await execute_sql(shop, "ALTER TABLE payments RENAME TO payments_old")
     await run_task(client, "payments")
     await tab.wait_for_text("1 task is failing")

@@ -57,7 +57,7 @@ async def add_rule(tab: BrowserTab) -> None:
     """A refused value keeps the form open."""
     await tab.page.locator('[data-key="alerts.rules.*"]').get_by_text("Add").click()
     await tab.page.get_by_label("Name", exact=True).fill("stale")
-    await tab.page.get_by_label("Metric").fill("lag")
+    await tab.page.get_by_label("Metric").select_option(label="lag")
     await tab.click("Save")
     await tab.wait_for_text("The setting was not changed")
     await tab.page.get_by_label("Above").fill("2h")

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run
+from collect_node.schema.tasks import Endpoint, Forecast, ForecastRange, RecordCounts, Run, StreamStatus
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui.frame import render_frame
+from tui.keys import handle_key
 from tui.view import ControlCommand, Snapshot, Tab, TextPage, UiState
 
 
@@ -135,3 +136,19 @@ def test_a_task_shows_its_forecast() -> None:
     )
     assert "9 (8 to 12) records in 0:00:05" in text
     assert "0:00:02 (0:00:01 to 0:00:03)" in text
+
+
+@pytest.mark.parametrize(("width", "height"), [(80, 24), (100, 18), (200, 50)])
+def test_a_task_shows_its_source_its_sink_and_its_streams(width: int, height: int) -> None:
+    source = Endpoint(plugin="sql", system="PostgreSQL", place="shop")
+    task = make_task("shop", source=source, sinks=[Endpoint(plugin="parquet", system="Parquet", place="lake")])
+    streams = [StreamStatus(name=f"table{n:02}", state="succeeded", cursor_field="id", cursor=n) for n in range(40)]
+    snapshot = make_snapshot(tasks=(task,), task=task, streams=tuple(streams))
+    listing = "\n".join(render_lines(snapshot, UiState(), width=width, height=height))
+    assert ("PostgreSQL shop  Parquet lake" if width == 200 else "PostgreSQL → Parquet") in listing
+    ui = UiState(screen="task", ref=task.id)
+    for key in ("tab", "end"):
+        ui, _ = handle_key(ui, key, snapshot)
+    lines = render_lines(snapshot, ui, width=width, height=height)
+    assert len(lines) <= height
+    assert any("table39" in line and "id 39" in line for line in lines)

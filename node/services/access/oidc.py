@@ -87,7 +87,8 @@ PROVIDER: Setting[OidcProvider | None] = Setting(
     None,
     "The OpenID Connect provider with which people sign in, and the rules for their roles.",
     check=lambda provider: _require_tls(provider.issuer),
-    private=True, title='Single sign-on',
+    private=True,
+    title="Single sign-on",
 )
 
 

@@ -98,29 +98,64 @@ RECEIVERS: Setting[Receiver | None] = Setting(
     None,
     "A webhook, e-mail address or other service to which alerts are sent.",
     check=Receiver.check,
-    private=True, title='Alert receiver',
+    private=True,
+    title="Alert receiver",
 )
 RULES: Setting[AlertRule | None] = Setting(
     "alerts.rules.*",
     AlertRule,
     None,
     "A custom alert rule: a threshold on a metric of scheduled tasks or nodes.",
-    check=AlertRule.check, title='Alert rule',
+    check=AlertRule.check,
+    title="Alert rule",
 )
-WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert is held back to group tasks with the same cause.", title='Grouping delay')
-INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The minimum time between messages as an alert grows.", title='Time between updates')
-REPEAT = Setting("alerts.repeat", Seconds, 14_400.0, "How often an unresolved alert is repeated. 0 means weekly.", title='Reminder interval')
+WAIT = Setting(
+    "alerts.wait",
+    Seconds,
+    30.0,
+    "How long a new alert is held back to group tasks with the same cause.",
+    title="Grouping delay",
+)
+INTERVAL = Setting(
+    "alerts.interval",
+    Seconds,
+    300.0,
+    "The minimum time between messages as an alert grows.",
+    title="Time between updates",
+)
+REPEAT = Setting(
+    "alerts.repeat",
+    Seconds,
+    14_400.0,
+    "How often an unresolved alert is repeated. 0 means weekly.",
+    title="Reminder interval",
+)
 RESOLVE_AFTER = Setting(
-    "alerts.resolve_after", Seconds, 60.0, "How long the cause must be gone before an alert is resolved.", title='Time until resolved'
+    "alerts.resolve_after",
+    Seconds,
+    60.0,
+    "How long the cause must be gone before an alert is resolved.",
+    title="Time until resolved",
 )
 STALLED_AFTER = Setting(
-    "alerts.stalled_after", Seconds, 180.0, "How long a run may make no progress before it raises an alert.", title='Time until stalled'
+    "alerts.stalled_after",
+    Seconds,
+    180.0,
+    "How long a run may make no progress before it raises an alert.",
+    title="Time until stalled",
 )
 SLOT_LAG = Setting(
     "alerts.slot_lag",
     Seconds,
     1800.0,
-    "How far a task with change data capture may be behind before it raises an alert.", title='Allowed replication lag',
+    "How far a task with change data capture may be behind before it raises an alert.",
+    title="Allowed replication lag",
 )
-LINK = Setting("alerts.link", str, "", "The web page that messages link to; by default the sending node's page.", title='Link in messages')
+LINK = Setting(
+    "alerts.link",
+    str,
+    "",
+    "The web page that messages link to; by default the sending node's page.",
+    title="Link in messages",
+)
 SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, SLOT_LAG, LINK)

@@ -59,7 +59,9 @@ def _list_run_warnings(task: LiveTask) -> list[str]:
     if (last := next(reversed(task.past.recent.values()), None)) is None:
         return []
     totals = last.fact.totals
-    changed = (f"{format_count(count, 'value')} not stored exactly: {why}" for why, (count, _, _) in totals.changed.items())
+    changed = (
+        f"{format_count(count, 'value')} not stored exactly: {why}" for why, (count, _, _) in totals.changed.items()
+    )
     return [*totals.warnings, *changed]
 
 
@@ -79,7 +81,10 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
         cause = "quarantined after repeated hangs or crashes of its worker"
         yield build_symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
     if not task.desired.deleted:
-        yield from (build_symptom("warning", normalize_error(text), text)._replace(alerts=False) for text in _list_run_warnings(task))
+        yield from (
+            build_symptom("warning", normalize_error(text), text)._replace(alerts=False)
+            for text in _list_run_warnings(task)
+        )
     if task.desired.deleted or task.desired.paused or (task.effective.starts_itself and not task.recurring):
         return
     runs = list(task.past.recent.values())

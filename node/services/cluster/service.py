@@ -10,12 +10,12 @@ from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
 from node.calls import ListTaskProblems
-from node.services.cluster.placement import PlacementReport
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
 from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
+from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from plugins.registry import PluginInfo
 
@@ -62,12 +62,10 @@ class ClusterService(Service):
         """Get the same as /v1/cluster, plus recent throughput, the problems of tasks, and those furthest behind."""
         mesh = self._nodes.overview
         reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
-        overview, lagging, problems = await asyncio.gather(
-            reading, mesh.fetch_lagging_tasks(caller.tenant), self.host.ask_live_nodes(ListTaskProblems(caller.tenant))
-        )
+        asking = self.host.ask_live_nodes(ListTaskProblems(caller.tenant))
+        overview, lagging, problems = await asyncio.gather(reading, mesh.fetch_lagging_tasks(caller.tenant), asking)
+        overview.behind, overview.role, overview.scanned = lagging, caller.role, None not in problems.values()
         overview.problems = [group for groups in problems.values() for group in groups or ()]
-        overview.scanned = None not in problems.values()
-        overview.behind, overview.role = lagging, caller.role
         return overview
 
     @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})

@@ -61,7 +61,7 @@ def _render_operation(method: str, path: str, operation: dict[str, Any], types: 
     badge = f'<span class="badge" data-state="{METHOD_TONES.get(method, "warning")}">{method.upper()}</span>'
     summary = f'{badge} <code>{escape(path)}</code> <span class="quiet">{_render_text(operation["summary"])}</span>'
     words = [method, path, operation["summary"], operation.get("description", ""), *operation["tags"]]
-    body = "".join(_render_details(operation, types)) + f"<h3>Example</h3>{_render_curl(method, path, operation, types)}"
+    body = _render_curl(method, path, operation, types) + "".join(_render_details(operation, types))
     return _render_entry(f"op-{operation['operationId']}", summary, words, body)
 
 

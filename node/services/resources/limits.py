@@ -10,10 +10,15 @@ CONCURRENCY: Setting[int | None] = Setting(
     "limits.concurrency",
     Count,
     None,
-    "The maximum number of shards that each node runs at once. It cannot exceed the node's `resources.concurrency`.", title='Shards per node',
+    "The maximum number of shards that each node runs at once. It cannot exceed the node's `resources.concurrency`.",
+    title="Shards per node",
 )
 NODE_CONCURRENCY: Setting[int | None] = Setting(
-    "limits.concurrency.*", Count, None, "The maximum number of shards that the named node runs at once.", title='Shards on one node'
+    "limits.concurrency.*",
+    Count,
+    None,
+    "The maximum number of shards that the named node runs at once.",
+    title="Shards on one node",
 )
 
 
@@ -27,12 +32,20 @@ MEMORY: Setting[int | None] = Setting(
     Volume,
     None,
     "The memory limit of each worker process. It cannot exceed the node's `resources.worker_memory`.",
-    check=_check_min_memory, title='Memory per worker',
+    check=_check_min_memory,
+    title="Memory per worker",
 )
 
 
 def _declare_memory_setting(kind: ScopeKind, about: str) -> Setting[int | None]:
-    return Setting(MemoryScope(kind, "*").setting, Volume, None, f"The memory limit {about}.", check=_check_min_memory, title=f"Memory of a {kind}")
+    return Setting(
+        MemoryScope(kind, "*").setting,
+        Volume,
+        None,
+        f"The memory limit {about}.",
+        check=_check_min_memory,
+        title=f"Memory of a {kind}",
+    )
 
 
 SHARED_MEMORY: dict[ScopeKind, Setting[int | None]] = {

@@ -32,7 +32,8 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
     "concurrency.*",
     Concurrency,
     None,
-    "The limit on concurrent requests for all tasks with this `rate_key`, such as `{max = 16, adaptive = true}`.", title='Shared request limit',
+    "The limit on concurrent requests for all tasks with this `rate_key`, such as `{max = 16, adaptive = true}`.",
+    title="Shared request limit",
 )
 CLIENT_PREFIX = "@"
 """The id prefix of a permit held by an API client."""

@@ -23,7 +23,11 @@ from node.service import ServiceHost
 from sharding.placement import choose_node
 
 RATES: Setting[float | None] = Setting(
-    "rates.*", PerSecond, None, 'The rate limit that all tasks with this `rate_key` share, such as "50/s".', title='Shared rate limit'
+    "rates.*",
+    PerSecond,
+    None,
+    'The rate limit that all tasks with this `rate_key` share, such as "50/s".',
+    title="Shared rate limit",
 )
 LOCK_TTL = 4.0
 """The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""

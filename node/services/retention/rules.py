@@ -44,13 +44,15 @@ RULES: Setting[RetentionRule | None] = Setting(
     RetentionRule,
     None,
     "The retention rule for a tenant (`retention.TENANT`) or for one task (`retention.TENANT:TASK`).",
-    check=_check_retention_rule, title='Retention rule',
+    check=_check_retention_rule,
+    title="Retention rule",
 )
 RUNS = Setting(
     "tasks.keep_runs",
     Annotated[int, msgspec.Meta(ge=10, le=5000)],
     KEEP_RUNS,
-    "How many runs of each task are listed. For older runs, only the totals are kept.", title='Runs kept per task',
+    "How many runs of each task are listed. For older runs, only the totals are kept.",
+    title="Runs kept per task",
 )
 
 

@@ -36,7 +36,12 @@ Expiry = Annotated[
 POLL_INTERVAL = 0.25
 """Seconds between two checks for revisions that have arrived or ended."""
 PLUGINS: Setting[Any] = Setting(
-    "plugins.*", Any, None, "A setting for a plugin of your own, named `plugins.PLUGIN.NAME`.", private=True, title='Plugin setting'
+    "plugins.*",
+    Any,
+    None,
+    "A setting for a plugin of your own, named `plugins.PLUGIN.NAME`.",
+    private=True,
+    title="Plugin setting",
 )
 
 log = get_logger(__name__)

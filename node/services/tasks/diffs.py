@@ -140,7 +140,8 @@ class TaskDiffs:
             if companion is not None and companion.get_state()[0] not in TERMINAL:
                 remedy = f"wait until it has ended, or run `collect task cancel {companion.id}`"
                 raise build_refusal(409, "running", f"another comparison of the task is running; {remedy}")
-            spec = build_companion(task.effective.current, comparison, REQUESTED, call.rate)
+            named = msgspec.structs.replace(comparison, name=task.group.name)
+            spec = build_companion(task.effective.current, named, REQUESTED, call.rate)
             await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
             companion = find_companion(store, task, REQUESTED)
         assert companion is not None

@@ -42,7 +42,6 @@ from node.core.stream_view import describe_with_streams
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.execution.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
-from node.spec.endpoints import add_endpoints
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
 from node.services.tasks.letter_causes import explain_letters, group_letters
@@ -51,6 +50,7 @@ from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, CheckTenant, P
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import build_timeline, merge_logs
+from node.spec.endpoints import add_endpoints
 
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 LetterCause = Annotated[str | None, Param("Only the dead letters with this `cause`.")]

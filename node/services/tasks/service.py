@@ -29,8 +29,20 @@ from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.source_slots import SourceReleases
 
-RETRY = Setting("tasks.retry", Retry, Retry(), "The retry policy for tasks that keep all defaults of `[retry]`.", title='Default retry policy')
-REFUSE = Setting("tasks.refuse", str, "", "If set, submits are refused with this message. Existing tasks keep running.", title='Refuse new tasks')
+RETRY = Setting(
+    "tasks.retry",
+    Retry,
+    Retry(),
+    "The retry policy for tasks that keep all defaults of `[retry]`.",
+    title="Default retry policy",
+)
+REFUSE = Setting(
+    "tasks.refuse",
+    str,
+    "",
+    "If set, submits are refused with this message. Existing tasks keep running.",
+    title="Refuse new tasks",
+)
 RECORDS = {
     "read": "Records read from sources.",
     "written": "Records written to sinks.",

@@ -49,6 +49,7 @@ export const button = (label, work, { kind = '', disabled = false, role = 'viewe
     pressed.disabled = true;
     await attempt(work);
     pressed.disabled = false;
+    if (document.activeElement === document.body) pressed.focus({ preventScroll: true }); // disabling took the focus
   };
   return hasRole(role) && h('button', { class: kind, disabled, onclick }, label);
 };

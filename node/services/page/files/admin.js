@@ -58,9 +58,15 @@ export const renderTokens = async () => {
   return card(null, table(columns, tokens.map(toTokenRow)), renderHint(hint));
 };
 
+const formatAuditValue = (value) => {
+  if (value === null) return 'not set';
+  if (typeof value !== 'object') return String(value);
+  const formatEntry = ([key, inner]) => [!Array.isArray(value) && key, formatAuditValue(inner)].filter(Boolean).join(' ');
+  return Object.entries(value).map(formatEntry).join(', ') || 'none';
+};
+
 const toAuditRow = ({ at, who, address, operation, on, status, changes = {} }) => {
-  const renderChange = ([key, values]) =>
-    h('p.reason', null, `${key}: ${values.map((value) => JSON.stringify(value)).join(' → ')}`);
+  const renderChange = ([key, values]) => h('p.reason', null, `${key}: ${values.map(formatAuditValue).join(' → ')}`);
   return {
     key: at,
     cells: [
@@ -80,7 +86,7 @@ export const renderAudit = async () => {
   const empty = emptyState('clock', 'Nothing was changed yet', 'Each request that changes something appears here.');
   return card(null,
     Object.entries(missing).map(([name, why]) => h('p.notice', null, `The entries of ${name} are missing: ${why}`)),
-    table([['When'], ['Who'], ['Operation'], ['On'], ['Result']], entries.toReversed().map(toAuditRow), empty),
+    table([['When'], ['Who'], ['Operation'], ['On', 'wide'], ['Result']], entries.toReversed().map(toAuditRow), empty),
     renderHint('These are the last 100 entries. `collect access audit` searches all.'));
 };
 

@@ -19,7 +19,7 @@ const RULE_LABELS = {
   anomaly: 'unusual',
   change_lag: 'lagging',
   dead_letters: 'dead letters',
-  diff: 'comparison',
+  diff: 'differs',
   failed: 'failing',
   plugin: 'warning',
   replication_slot: 'lagging',
@@ -103,7 +103,7 @@ const renderCardTitle = (title, ...actions) => h('div.title', null, h('h2', null
 
 const renderFreshness = (mesh, tasks) => card(null,
   renderCardTitle('Freshness, oldest data first', h('a', { href: '#/tasks' }, `All ${count(countTasks(mesh), 'task')}`)),
-  tasks.length ? renderTaskTable(tasks) : h('p.quiet', null, 'No scheduled task has run yet.'));
+  tasks.length ? renderTaskTable(mesh, tasks) : h('p.quiet', null, 'No scheduled task has run yet.'));
 
 const renderNodes = (mesh) => {
   const { tone, label, concerns } = judgeNodes(mesh);

@@ -134,8 +134,9 @@ const findSection = ({ key }) =>
 const renderValues = async () => {
   const { revision, settings: all, nodes } = await get('/v1/config');
   const apart = nodes.filter((node) => !node.in_step);
+  const sorted = all.toSorted((one, other) => one.title.localeCompare(other.title));
   const renderSection = (title) =>
-    card(title, all.filter((setting) => findSection(setting) === title).map((setting) => renderSetting(all, setting)));
+    card(title, sorted.filter((setting) => findSection(setting) === title).map((setting) => renderSetting(all, setting)));
   return [
     h(apart.length ? 'p.notice' : 'p.quiet', null,
       `Revision ${revision} is in use on ${nodes.length - apart.length} of ${count(nodes.length, 'node')}.`,

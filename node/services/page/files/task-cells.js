@@ -5,7 +5,7 @@ import { icon } from './icons.js';
 import { bar, count, duration, formatExactTime, number, state, when } from './show.js';
 
 const STRIP_LENGTH = 12;
-const WEEKDAYS = ['Sundays', 'Mondays', 'Tuesdays', 'Wednesdays', 'Thursdays', 'Fridays', 'Saturdays', 'Sundays'];
+const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
 const INTERVAL_UNITS = { s: 's', m: 'min', h: 'h', d: 'd', w: 'weeks' };
 const GOOD_RUNS = ['succeeded', 'partial'];
 
@@ -39,7 +39,7 @@ const describeCron = (cron, timezone) => {
   if (/^\d+ \* \* \* \*$/.test(cron)) return 'Hourly';
   const [, minute, hour, day] = /^(\d+) (\d+) \* \* (\*|[0-7]|1-5)$/.exec(cron) ?? [];
   if (!day) return null;
-  const days = { '*': 'Daily', '1-5': 'Weekdays' }[day] ?? WEEKDAYS[day];
+  const days = { '*': 'Daily', '1-5': 'Mon–Fri' }[day] ?? WEEKDAYS[day];
   const zone = timezone.split('/').pop().replaceAll('_', ' ');
   return `${days} ${hour.padStart(2, '0')}:${minute.padStart(2, '0')} ${zone}`;
 };
@@ -65,22 +65,33 @@ export const renderSchedule = (task) => [
 const isFailing = (task) =>
   task.last_run === 'failed' && task.state !== 'paused' && (task.next_run_at || task.state === 'scheduled');
 
-/** Show the state of a task, and all that is wrong with it. */
-export const renderStatus = (task) => {
+/** A scheduled task shows how its last run has gone wrong, because "scheduled" would look well. */
+const renderMainState = (task) => {
+  if (isFailing(task)) return [state('failing'), task.state === 'running' && state('running')];
+  const word = task.state === 'scheduled' && task.last_run === 'partial' ? 'partial' : task.state;
+  const isExplained = word === 'partial' && task.dead_letters > 0;
+  return !isExplained && state(word);
+};
+
+const findReason = (task) => {
+  if (isFailing(task) || task.state === 'failed') return task.last_error ?? task.reason;
+  return task.reason?.startsWith('last run ') ? task.last_error : task.reason;
+};
+
+/** Show the state of a task, and all that is wrong with it. `differing`: the ids of tasks that differ from a source. */
+export const renderStatus = (task, differing) => {
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
-  const isIncomplete = task.state === 'scheduled' && task.last_run === 'partial';
-  const problem = isFailing(task) || task.state === 'failed' || isIncomplete ? task.last_error : null;
-  const reason = problem ?? (task.state === 'scheduled' && task.reason?.startsWith('last run ') ? null : task.reason);
-  const replacesState = task.state === 'scheduled' && (isFailing(task) || isIncomplete);
+  const warnings = [...(task.run?.warnings ?? []), ...Object.keys(task.run?.records.changed_values ?? {})];
+  const reason = findReason(task) ?? warnings.join('; ');
   return [
     h('div.badges', null,
-      isFailing(task) && state('failing'),
-      isIncomplete && state('partial'),
-      !replacesState && state(task.state),
+      renderMainState(task),
+      differing.has(task.id) && state('different', 'differs'),
       task.late_s > 0 && state('late'),
       stopped > 0 && state('stopped', `${count(stopped, 'stream')} stopped`),
       task.run?.anomalies.length > 0 && state('unusual'),
-      task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter'))),
+      task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),
+      warnings.length > 0 && state('warning', count(warnings.length, 'warning'))),
     reason && h('div.note.cut', { title: reason }, reason),
   ];
 };

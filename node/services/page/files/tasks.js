@@ -6,7 +6,7 @@ import { h } from './dom.js';
 import { hasRole } from './role.js';
 import { capitalize, card, count, emptyState, number, pageTitle } from './show.js';
 import { renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName } from './task-cells.js';
-import { countTasks } from './verdict.js';
+import { countTasks, findDifferingTasks } from './verdict.js';
 
 const COLUMNS = [
   { title: 'Task', order: 'name', kind: 'col-name', render: renderTaskName },
@@ -34,13 +34,14 @@ export const renderNoTasks = () => card(null, hasRole('operator')
   : emptyState('tasks', 'There are no tasks yet', 'Your role can only look. Ask an operator to create a task.'));
 
 /** Show tasks as a table without controls. */
-export const renderTaskTable = (items) =>
-  renderTable(COLUMNS.map(({ title, kind }) => h('th', { class: kind, scope: 'col' }, title)), items, () => null);
+export const renderTaskTable = (mesh, items) =>
+  renderTable(mesh, COLUMNS.map(({ title, kind }) => h('th', { class: kind, scope: 'col' }, title)), items, () => null);
 
-const renderTable = (headings, items, renderFirstCell) => {
+const renderTable = (mesh, headings, items, renderFirstCell) => {
+  const differing = findDifferingTasks(mesh);
   const renderRow = (task) => h('tr', { 'data-key': task.id },
     renderFirstCell(task),
-    COLUMNS.map(({ kind, render }) => h('td', { class: kind }, render(task))));
+    COLUMNS.map(({ kind, render }) => h('td', { class: kind }, render(task, differing))));
   return h('div.scroll', null, h('table.tasks', null,
     h('thead', null, h('tr', null, headings)),
     h('tbody', null, items.map(renderRow))));
@@ -139,7 +140,7 @@ const renderHeading = ({ title, order, kind }, sort, go) => {
     h('button.plain', { onclick: () => go({ sort: isSorted ? reversed : order }) }, title, isSorted && arrow));
 };
 
-const renderList = (page, { filter, sort, go, refresh }) => {
+const renderList = (page, { mesh, filter, sort, go, refresh }) => {
   if (!page.items.length) {
     const clear = h('a.button', { href: '#/tasks' }, 'Show all tasks');
     return card(null, emptyState('search', 'No task matches', 'Try another name, or remove a filter.', clear));
@@ -150,7 +151,7 @@ const renderList = (page, { filter, sort, go, refresh }) => {
     mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${task.name ?? task.id}`, [task.id], refresh));
   return card(null,
     mayChange && renderActions(page, filter, refresh),
-    renderTable([markAll, COLUMNS.map((column) => renderHeading(column, sort, go))], page.items, renderMark));
+    renderTable(mesh, [markAll, COLUMNS.map((column) => renderHeading(column, sort, go))], page.items, renderMark));
 };
 
 /** The view `#/tasks`. Its filters, its order and its page are kept in the address. */
@@ -172,7 +173,7 @@ export const tasks = async ({ mesh, query, refresh }) => {
     (cause || groups.length > 0) && renderCauses(groups, cause, go),
     page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
     page.partial && h('p.notice', null, `Tasks may be missing: no node answered for ${count(page.missing.length, 'slot')}.`),
-    renderList(page, { filter, sort, go, refresh }),
+    renderList(page, { mesh, filter, sort, go, refresh }),
     h('div.actions', null,
       query.has('cursor') && h('button', { onclick: () => go({}) }, 'First page'),
       page.next && h('button', { onclick: () => go({ cursor: page.next }) }, 'Next page')),

@@ -64,6 +64,12 @@ const countAffectedTasks = (problems) => {
 /** Count all tasks of the mesh. */
 export const countTasks = (mesh) => Object.values(mesh.tasks).reduce((sum, tasks) => sum + tasks, 0);
 
+/** Return the ids of the tasks whose last comparison has found differences. */
+export const findDifferingTasks = (mesh) => {
+  const problems = mesh.problems.filter((problem) => findCheck(problem).id === 'different');
+  return new Set(problems.flatMap(({ examples }) => examples.map(({ task }) => task)));
+};
+
 /** Return each check with its `problems` and the number of affected `tasks`. */
 export const runChecks = (mesh) => {
   const merged = mergeProblems(mesh.problems);
@@ -101,7 +107,7 @@ const judgeWithoutFindings = (mesh) => {
 export const judgeData = (mesh) => {
   const [worst, ...others] = runChecks(mesh).filter((check) => check.tasks > 0);
   if (!worst) return judgeWithoutFindings(mesh);
-  const detail = others.length ? `Also, ${others.map(describeCheck).join(', ')}.` : 'No other problem is known.';
+  const detail = others.length ? `Also, ${new Intl.ListFormat('en').format(others.map(describeCheck))}.` : 'No other problem is known.';
   const label = worst.id === 'failing' ? `${count(worst.tasks, 'task')} failing` : 'Check your data';
   return { tone: worst.tone, label, headline: describeCheck(worst), detail };
 };
