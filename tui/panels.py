@@ -63,7 +63,6 @@ ROUTE_COLUMN = "source → sink"
 MIN_SCREEN_WIDTHS = {
     **dict.fromkeys(("region", "memory", "slots", "queued", "steward", "attempt", "position", "key"), WIDE_SCREEN),
     **dict.fromkeys(("source", "sink"), VERY_WIDE_SCREEN),
-    **dict.fromkeys(("rate", "eta"), 100),
     **dict.fromkeys(("mode", "pr"), 150),
 }
 """Column -> the terminal width from which it is shown. `ROUTE_COLUMN` stands in for source and sink."""
@@ -161,9 +160,20 @@ class Listing(Generic[Row]):
             for position, name in enumerate(self.columns)
             if name and _is_column_shown(name, screen)
         }
+        if ROUTE_COLUMN in self.columns and screen < WIDE_SCREEN:
+            self._make_room_for_route(widths, rows, screen)
         left = screen - 2 - sum(width + 2 for width in widths.values())
         widths[0] = min(widths[0], max(MIN_TEXT_WIDTH, widths[0] + left))
         return widths | ({len(self.columns) - 1: left - 2} if left > MIN_TEXT_WIDTH else {})
+
+    def _make_room_for_route(self, widths: dict[int, int], rows: Collection[Cells], screen: int) -> None:
+        """Remove the columns without values. If the row is still too wide, remove the route."""
+        for position in list(widths)[1:]:
+            if rows and all(str(cells[position]) == "-" for cells in rows):
+                del widths[position]
+        needed = 2 + sum(width + 2 for width in widths.values()) - max(0, widths[0] - 2 * MIN_TEXT_WIDTH)
+        if needed > screen:
+            widths.pop(self.columns.index(ROUTE_COLUMN), None)
 
 
 def _is_column_shown(name: str, screen: int) -> bool:

@@ -9,7 +9,7 @@ import msgspec
 
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
-from collect_node.schema.tasks import NO_NODE, TASK_STATES, Endpoint, ForecastRange, Shard, StreamStatus, Task
+from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, StreamStatus, Task, TaskEndpoint
 
 Screen = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
@@ -332,7 +332,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     )
 
 
-def format_endpoint(endpoint: Endpoint) -> str:
+def format_endpoint(endpoint: TaskEndpoint) -> str:
     return " ".join(filter(None, (endpoint.system, endpoint.place, endpoint.objects)))
 
 

@@ -156,7 +156,7 @@ class ChangeStatus(msgspec.Struct, kw_only=True):
     dead_letters: dict[str, int] = {}
 
 
-class Endpoint(msgspec.Struct, kw_only=True):
+class TaskEndpoint(msgspec.Struct, kw_only=True):
     """A source or sink in a few words, for lists.
 
     - `system`: what it is, such as "PostgreSQL" or "Parquet".
@@ -173,7 +173,7 @@ class Endpoint(msgspec.Struct, kw_only=True):
 MAX_RECENT_RUNS = 12
 
 
-class RunOutcome(msgspec.Struct):
+class RecentRun(msgspec.Struct):
     """How a run has ended, when, and how many records it has written."""
 
     state: str
@@ -227,9 +227,9 @@ class Task(msgspec.Struct, kw_only=True):
     streams: list[StreamStatus] = []
     started_run: str | None = None
     changes: ChangeStatus | None = None
-    source: Endpoint | None = None
-    sinks: list[Endpoint] = []
-    recent_runs: list[RunOutcome] = []
+    source: TaskEndpoint | None = None
+    sinks: list[TaskEndpoint] = []
+    recent_runs: list[RecentRun] = []
 
 
 def explain_reload(ref: str) -> str:

@@ -19,9 +19,9 @@ from collect_node.schema.tasks import (
     Forecast,
     ForecastRange,
     PrunedRuns,
+    RecentRun,
     RecordCounts,
     Run,
-    RunOutcome,
     Shard,
     Task,
     is_same_run,
@@ -187,16 +187,16 @@ class TaskReader:
         """Return the runs that are kept, oldest first."""
         return [self._describe_run(name) for name in self._list_run_names()]
 
-    def list_recent_outcomes(self) -> list[RunOutcome]:
+    def list_recent_outcomes(self) -> list[RecentRun]:
         """Return the last runs that have ended, oldest first. It is cheaper than `list_runs`: no shard is read."""
         outcomes = []
         for name in self._list_run_names()[-MAX_RECENT_RUNS - 1 :]:
             if name == FIRST_RUN and (bulk := self.group.find_outcome(self.id.group_index)):
-                outcomes.append(RunOutcome(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
+                outcomes.append(RecentRun(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
             elif (
                 fact := merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
             ) and fact.state in merge.TERMINAL:
-                outcomes.append(RunOutcome(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
+                outcomes.append(RecentRun(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
         return outcomes[-MAX_RECENT_RUNS:]
 
     def has_run(self, name: str) -> bool:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from collect_node.plurals import format_count
-from collect_node.schema.tasks import Endpoint, Task
+from collect_node.schema.tasks import Task, TaskEndpoint
 
 SYSTEM_NAMES = {
     "airbyte": "Airbyte", "clickhouse": "ClickHouse", "clickhouses": "ClickHouse", "crawl": "Website", "csv": "CSV",
@@ -30,19 +30,20 @@ def add_endpoints(task: Task) -> None:
     task.sinks = [describe_endpoint(sink) for sink in task.spec["sink"]]
 
 
-def describe_endpoint(table: Mapping[str, Any]) -> Endpoint:
+def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     """Describe a source or sink. The user, password and query of a URL are left out."""
     plugin, url = table["plugin"], _URL.match(str(table.get("url")))
     system = plugin.removesuffix("-changes")
     if plugin in ("sql", "sqlalchemy"):
-        system = url["scheme"] if url else "duckdb" if str(table.get("path")).endswith(".duckdb") else plugin
+        by_path = "duckdb" if str(table.get("path")).endswith(".duckdb") else plugin
+        system = url["scheme"] if url else by_path
     place = next((text for option in _PLACE_OPTIONS if (text := _format_names(table.get(option), "place"))), "")
     objects = next((text for option in _OBJECT_OPTIONS if (text := _format_names(table.get(option), option))), "")
     if "connection" in table and (path := _format_names(table.get("path"), "place")):
         objects = objects or path.rpartition("/")[2]
     if objects == "{stream}":
         objects = ""
-    return Endpoint(
+    return TaskEndpoint(
         plugin=plugin,
         system=SYSTEM_NAMES.get(system, system.capitalize()),
         place=place,

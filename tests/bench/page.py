@@ -8,7 +8,10 @@ from statistics import median
 
 from msgspec.json import encode
 
-from tests.page.browser import launch_chromium, new_tab
+from collect_node import AsyncClient
+from tests.page.browser import BrowserTab, launch_chromium, new_tab
+from tests.page.test_mesh import RARE_SCHEDULE, run_task, write_csv
+from tests.page.test_page import make_spec
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 TASKS, BATCH = 1_000_000, 20_000
@@ -36,6 +39,21 @@ async def main(folder: Path) -> None:
                     await tab.page.get_by_text(text).first.wait_for()
                     seconds.append(time.monotonic() - began)
                 print(f"#/{view:8} median {median(seconds):.2f} s, best {min(seconds):.2f} s")
+            await time_one_failure(tab, client, mesh.root)
+
+
+async def time_one_failure(tab: BrowserTab, client: AsyncClient, root: Path) -> None:
+    """One failing task among all the others must take the green away, and the page must name it."""
+    await tab.visit("#/")
+    await tab.page.locator(".health[data-state=good]").wait_for()
+    write_csv(root / "needle.csv", 1)
+    await client.submit_task(make_spec("needle", "needle.csv", **RARE_SCHEDULE))
+    (root / "needle.csv").unlink()
+    await run_task(client, "needle")
+    began = time.monotonic()
+    for what, selector in (("turns the header red", ".health[data-state=failed]"), ("is named", ".problem a.name")):
+        await tab.page.locator(selector).first.wait_for()
+        print(f"one failing task {what} after {time.monotonic() - began:.1f} s")
 
 
 if __name__ == "__main__":

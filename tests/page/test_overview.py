@@ -60,15 +60,14 @@ async def test_the_page_tells_whether_the_data_is_complete_and_the_nodes_are_wel
     async with mesh, mesh.nodes[0].open_client() as client, launch_chromium() as browser, new_tab(browser) as tab:
         await tab.sign_in(mesh.nodes[0].url, client)
         await tab.wait_for_text("Create your first task")
-        await check_views(tab, "empty")
+        await check_views(tab)
         await create_tasks(client, shop, warehouse)
         await tab.visit("#/")
         await tab.wait_for_text("Your data is complete and fresh")
         await tab.page.locator(".health[data-state=good]").wait_for()
-        await tab.take_picture("draft-good")
         await cause_problems(tab, client, mesh.root, shop, warehouse)
         await check_task_list(tab)
-        await check_views(tab, "full")
+        await check_views(tab)
         await use_keyboard(tab)
         await compare_failover_with_prediction(tab, client, mesh)
         await check_viewer(tab, client, mesh.nodes[0].url)
@@ -76,14 +75,12 @@ async def test_the_page_tells_whether_the_data_is_complete_and_the_nodes_are_wel
         assert tab.complaints == []
 
 
-async def check_views(tab: BrowserTab, prefix: str) -> None:
+async def check_views(tab: BrowserTab) -> None:
     for view in VIEWS:
         await tab.visit(f"#/{view}?")
         assert not re.search(r"NaN|undefined|\bnull\b|\[object", await tab.read_text()), view
         await tab.check_phone_width()
         await tab.check_accessibility()
-        await tab.take_picture(f"draft-{prefix}-{view.replace('/', '-')}")
-        await tab.take_picture(f"draft-{prefix}-{view.replace('/', '-')}-phone", "dark", phone=True)
 
 
 async def create_tasks(client: AsyncClient, shop: str, warehouse: str) -> None:
@@ -137,7 +134,6 @@ async def use_keyboard(tab: BrowserTab) -> None:
     await tab.page.keyboard.press("?")
     await tab.wait_for_text("Keyboard shortcuts")
     await tab.check_accessibility()
-    await tab.take_picture("draft-keys")
     for key in ("Escape", "/", *"prod", "Enter"):
         await tab.page.keyboard.press(key)
     await tab.wait_for_text("All 1:")
@@ -169,10 +165,8 @@ async def compare_failover_with_prediction(tab: BrowserTab, client: AsyncClient,
         assert any(flow.startswith(heir) and name in flow for flow in predicted)
     await tab.page.emulate_media(color_scheme="dark")
     await tab.check_accessibility()
-    await tab.take_picture("draft-dead")
     await tab.visit("#/")
     await tab.wait_for_text("1 node down")
-    await tab.take_picture("draft-overview-dead", "dark")
 
 
 async def check_viewer(tab: BrowserTab, client: AsyncClient, url: str) -> None:
@@ -194,6 +188,5 @@ async def search_reference(tab: BrowserTab, url: str) -> None:
     assert "/v1/tasks" not in await tab.read_text()
     await tab.check_phone_width()
     await tab.check_accessibility()
-    await tab.take_picture("draft-docs")
     await tab.page.locator("a:visible", has_text="Problem").click()
     await tab.page.locator("#Problem[open]").wait_for()

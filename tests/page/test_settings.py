@@ -61,6 +61,6 @@ async def add_rule(tab: BrowserTab) -> None:
     await tab.click("Save")
     await tab.wait_for_text("The setting was not changed")
     await tab.page.get_by_label("Above").fill("2h")
-    await tab.take_picture("draft-rule")
+    await tab.take_picture("setting-light")
     await tab.click("Save")
     await tab.wait_for_text("Alert rule “stale”")

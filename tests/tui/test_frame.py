@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from collect_node.schema.tasks import Endpoint, Forecast, ForecastRange, RecordCounts, Run, StreamStatus
+from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamStatus, TaskEndpoint
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui.frame import render_frame
 from tui.keys import handle_key
@@ -140,8 +140,10 @@ def test_a_task_shows_its_forecast() -> None:
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (100, 18), (200, 50)])
 def test_a_task_shows_its_source_its_sink_and_its_streams(width: int, height: int) -> None:
-    source = Endpoint(plugin="sql", system="PostgreSQL", place="shop")
-    task = make_task("shop", source=source, sinks=[Endpoint(plugin="parquet", system="Parquet", place="lake")])
+    source = TaskEndpoint(plugin="sql", system="PostgreSQL", place="shop")
+    task = make_task(
+        "shop", run=None, source=source, sinks=[TaskEndpoint(plugin="parquet", system="Parquet", place="lake")]
+    )
     streams = [StreamStatus(name=f"table{n:02}", state="succeeded", cursor_field="id", cursor=n) for n in range(40)]
     snapshot = make_snapshot(tasks=(task,), task=task, streams=tuple(streams))
     listing = "\n".join(render_lines(snapshot, UiState(), width=width, height=height))

@@ -21,7 +21,7 @@ from sharding.slots import get_region, make_slot
 SLOTS_PER_YIELD = 256
 
 
-class ReadPlacement(Call[NodePlacement], name="placement"):
+class ReadWorkShares(Call[NodePlacement], name="work-shares"):
     """Any node -> all nodes: report the slots that you steward. `tenant`: count only its tasks."""
 
     tenant: str | None
@@ -36,11 +36,11 @@ class PlacementReport:
     @get("/v1/placement", role="viewer", scope="tenant")
     async def read_placement(self, caller: Caller) -> list[NodePlacement]:
         """List the work of each live node, where it would move if the node died, and what came from dead nodes."""
-        answers = await self._host.ask_live_nodes(ReadPlacement(caller.tenant))
+        answers = await self._host.ask_live_nodes(ReadWorkShares(caller.tenant))
         return [answer for _, answer in sorted(answers.items()) if answer]
 
     @handles
-    async def _report_placement(self, call: ReadPlacement) -> NodePlacement:
+    async def _report_placement(self, call: ReadWorkShares) -> NodePlacement:
         result, with_dead = NodePlacement(node=self._core.me), self._include_dead_nodes()
         queued = defaultdict[int, int](int)
         for (slot, _), groups in self._core.scheduler.bulk.items():

@@ -72,7 +72,8 @@ export const openDialog = (title, content, { yes, no = 'Close', danger = false }
     const actions = h('div.actions', null,
       h('button', { type: 'button', onclick: () => finish(null) }, no),
       yes && h(danger ? 'button.primary.danger' : 'button.primary', null, yes));
-    const dialog = h('dialog', { 'aria-label': title }, h('form', { onsubmit }, h('h2', null, title), content, actions));
+    const form = h('form', { onsubmit }, h('h2', null, title), content, actions);
+    const dialog = h('dialog', { 'aria-label': title }, form);
     dialog.addEventListener('cancel', () => finish(null));
     document.body.append(dialog);
     dialog.showModal();

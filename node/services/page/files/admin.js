@@ -54,15 +54,17 @@ export const renderTokens = async () => {
   const tokens = await get('/v1/access-tokens');
   const hint = 'To give a person or a program access, run `collect access create NAME --role viewer`.';
   if (!tokens.length) return card(null, emptyState('settings', 'There are no access tokens', hint));
-  const columns = [['Name'], ['Role'], ['Tenant'], ['State'], ['Expires', 'wide'], ['Last used', 'wide'], ['', 'number']];
+  const columns = [
+    ['Name'], ['Role'], ['Tenant'], ['State'], ['Expires', 'wide'], ['Last used', 'wide'], ['', 'number'],
+  ];
   return card(null, table(columns, tokens.map(toTokenRow)), renderHint(hint));
 };
 
 const formatAuditValue = (value) => {
   if (value === null) return 'not set';
   if (typeof value !== 'object') return String(value);
-  const formatEntry = ([key, inner]) => [!Array.isArray(value) && key, formatAuditValue(inner)].filter(Boolean).join(' ');
-  return Object.entries(value).map(formatEntry).join(', ') || 'none';
+  if (Array.isArray(value)) return value.map(formatAuditValue).join(', ') || 'none';
+  return Object.entries(value).map(([key, inner]) => `${key} ${formatAuditValue(inner)}`).join(', ') || 'none';
 };
 
 const toAuditRow = ({ at, who, address, operation, on, status, changes = {} }) => {

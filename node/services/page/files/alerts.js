@@ -56,7 +56,8 @@ const renderAlert = (alert) => {
 };
 
 const describeSilence = (silence, all) => {
-  const filters = ['alert', 'rule', 'tenant', 'tasks'].filter((key) => silence[key]).map((key) => `${key} ${silence[key]}`);
+  const keys = ['alert', 'rule', 'tenant', 'tasks'].filter((key) => silence[key]);
+  const filters = keys.map((key) => `${key} ${silence[key]}`);
   return all.find(({ id }) => id === silence.alert)?.summary ?? (filters.join(', ') || 'all alerts');
 };
 
@@ -99,9 +100,10 @@ const renderRules = ({ rules }) => {
     renderSettingsLink('Add a rule in the settings'));
 };
 
-const renderResolved = (resolved) => card('Resolved in the last day', table(
-  [['Alert'], ['Began'], ['Ended']],
-  resolved.map(({ id, summary, since, ends_at: end }) => ({ key: id, cells: [prose(summary), when(since), when(end)] }))));
+const renderResolved = (resolved) => {
+  const toRow = (alert) => ({ key: alert.id, cells: [prose(alert.summary), when(alert.since), when(alert.ends_at)] });
+  return card('Resolved in the last day', table([['Alert'], ['Began'], ['Ended']], resolved.map(toRow)));
+};
 
 /** The view `#/alerts`. */
 export const alerts = async ({ mesh }) => {

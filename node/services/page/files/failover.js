@@ -26,7 +26,8 @@ const drawRibbons = (flows) => {
     const height = (SOURCE_HEIGHT * work.slots) / total;
     const from = 50 - SOURCE_HEIGHT / 2 + (SOURCE_HEIGHT * sumOver(flows.slice(0, index), 'slots')) / total;
     const to = (100 * (index + 0.5)) / flows.length - height / 2;
-    const outline = `M0 ${from}C50 ${from} 50 ${to} 100 ${to}v${height}C50 ${to + height} 50 ${from + height} 0 ${from + height}z`;
+    const upperEdge = `M0 ${from}C50 ${from} 50 ${to} 100 ${to}`;
+    const outline = `${upperEdge}v${height}C50 ${to + height} 50 ${from + height} 0 ${from + height}z`;
     return svg('path', { d: outline, class: target?.color, 'data-state': !target && 'failed' });
   };
   const attributes = { viewBox: '0 0 100 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' };
@@ -43,7 +44,8 @@ const renderTarget = ({ target, work }, node, total) =>
     h('p', null, `${formatShare(work.slots, total)} of its work, ${count(work.tasks, 'task')}`),
     renderExamples(work),
     !target && h('p.note', null, 'This work waits until the node is back. Add a node to prevent that.'),
-    target && target.region !== node.region && h('p.note', null, `In the region ${target.region}, after about a minute.`));
+    target && target.region !== node.region
+      && h('p.note', null, `In the region ${target.region}, after about a minute.`));
 
 const renderDiagram = (node, flows) => h('div.flow', null,
   h('div', { class: `flow-end ${node.color}` },
@@ -63,7 +65,7 @@ export const renderFailover = (node, nodes, placements) => {
   const explanation = isDead
     ? 'These nodes have taken over its tasks. They hand them back when it returns.'
     : 'Its tasks go to nodes that already hold their state, and continue from their last checkpoints.';
-  const nothing = isDead ? 'No node has taken over work from it yet.' : 'This node schedules nothing, or did not answer.';
+  const nothing = isDead ? 'No node has taken over its work yet.' : 'This node schedules nothing, or did not answer.';
   return card(null,
     h('div.title', null,
       h('div', null, h('h2', null, title), h('p.quiet', null, flows.some(({ target }) => target) && explanation)),

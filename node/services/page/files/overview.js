@@ -26,7 +26,8 @@ const RULE_LABELS = {
 };
 
 const renderCheck = ({ id, title, tone, tasks }, chosen) => {
-  const content = [h('span', null, title), h('b', null, number(tasks), h('small', null, tasks === 1 ? ' task' : ' tasks'))];
+  const unit = h('small', null, tasks === 1 ? ' task' : ' tasks');
+  const content = [h('span', null, title), h('b', null, number(tasks), unit)];
   if (!tasks) return h('div.check', null, content);
   const href = id === chosen ? '#/' : `#/?check=${id}`;
   return h('a.check', { href, 'data-state': tone, 'aria-current': id === chosen && 'true' }, content);
@@ -99,10 +100,12 @@ const fetchOldestTasks = async (mesh) => {
   return answers.flatMap(({ value }) => value ?? []); // a task may have been deleted since the scan
 };
 
-const renderCardTitle = (title, ...actions) => h('div.title', null, h('h2', null, title), h('div.actions', null, actions));
+const renderCardTitle = (title, ...actions) =>
+  h('div.title', null, h('h2', null, title), h('div.actions', null, actions));
 
 const renderFreshness = (mesh, tasks) => card(null,
-  renderCardTitle('Freshness, oldest data first', h('a', { href: '#/tasks' }, `All ${count(countTasks(mesh), 'task')}`)),
+  renderCardTitle('Freshness, oldest data first',
+    h('a', { href: '#/tasks' }, `All ${count(countTasks(mesh), 'task')}`)),
   tasks.length ? renderTaskTable(mesh, tasks) : h('p.quiet', null, 'No scheduled task has run yet.'));
 
 const renderNodes = (mesh) => {

@@ -46,7 +46,8 @@ const formatValue = (value, schema, definitions = schema?.$defs) => {
   if (typeof value === 'number') return formatNumber(value, resolved);
   if (typeof value === 'string') return value;
   if (Array.isArray(value)) return value.map((item) => formatValue(item, resolved.items, definitions)).join('; ');
-  const formatField = ([name, field]) => `${formatLabel(name)}: ${formatValue(field, resolved.properties?.[name], definitions)}`;
+  const formatField = ([name, field]) =>
+    `${formatLabel(name)}: ${formatValue(field, resolved.properties?.[name], definitions)}`;
   return Object.entries(value).map(formatField).join(', ') || 'Defaults';
 };
 
@@ -81,7 +82,8 @@ const changeSetting = async (all, key, value, expires = null) => {
   const body = JSON.stringify({ changes: { [key]: value }, expires });
   const { changes: [change] } = await ask('PATCH', '/v1/config', body);
   if (!change) return say('Nothing was changed.');
-  return say(describeChange(all, change), { undo: { label: 'Undo', work: () => changeSetting(all, key, change.before) } });
+  const undo = { label: 'Undo', work: () => changeSetting(all, key, change.before) };
+  return say(describeChange(all, change), { undo });
 };
 
 /** Draw the fields of a setting. They write into `draft.value`. */
@@ -89,7 +91,9 @@ const drawValueFields = ({ schema, value }, draft) => {
   const definitions = schema.$defs ?? {};
   const resolved = resolveSchema(schema, definitions);
   if (value !== null) draft.value = toTypedValue(value, schema, definitions);
-  if (!resolved.properties) return drawFields({ properties: { value: schema }, required: ['value'] }, draft, { definitions });
+  if (!resolved.properties) {
+    return drawFields({ properties: { value: schema }, required: ['value'] }, draft, { definitions });
+  }
   draft.value ??= {};
   return drawFields(resolved, draft.value, { definitions, first: Object.keys(resolved.properties).slice(0, 4) });
 };
@@ -100,7 +104,7 @@ const editSetting = async (all, setting) => {
     h('p.quiet', null, prose(setting.about)),
     isFamily(setting) && drawField('Name', h('input', { name: 'member', required: true })),
     drawValueFields(setting, draft),
-    drawField('Undo after', h('input', { name: 'expires' }), 'Optional. For a temporary change, enter a time such as 10m.'),
+    drawField('Undo after', h('input', { name: 'expires' }), 'For a temporary change, enter a time such as 10m.'),
   ];
   const save = async (refusal) => {
     const form = await openDialog(formatTitle(all, setting.key), [refusal, fields], { yes: 'Save', no: 'Discard' });
@@ -135,8 +139,10 @@ const renderValues = async () => {
   const { revision, settings: all, nodes } = await get('/v1/config');
   const apart = nodes.filter((node) => !node.in_step);
   const sorted = all.toSorted((one, other) => one.title.localeCompare(other.title));
-  const renderSection = (title) =>
-    card(title, sorted.filter((setting) => findSection(setting) === title).map((setting) => renderSetting(all, setting)));
+  const renderSection = (title) => {
+    const members = sorted.filter((setting) => findSection(setting) === title);
+    return card(title, members.map((setting) => renderSetting(all, setting)));
+  };
   return [
     h(apart.length ? 'p.notice' : 'p.quiet', null,
       `Revision ${revision} is in use on ${nodes.length - apart.length} of ${count(nodes.length, 'node')}.`,
@@ -149,7 +155,8 @@ const rollBack = async (all, revision) => {
   const { changes } = await post('/v1/config/rollback?plan=true', { revision });
   if (!changes.length) return say('The settings have these values already.');
   const list = h('ul', null, changes.map((change) => h('li', null, describeChange(all, change))));
-  const isConfirmed = await openDialog(`Roll back to revision ${revision}?`, list, { yes: 'Roll back', no: 'Keep the values' });
+  const buttons = { yes: 'Roll back', no: 'Keep the values' };
+  const isConfirmed = await openDialog(`Roll back to revision ${revision}?`, list, buttons);
   return isConfirmed && post('/v1/config/rollback', { revision });
 };
 
@@ -166,7 +173,7 @@ const renderHistory = async () => {
       index > 0 && button('Roll back to this', () => rollBack(all, revision), ADMIN),
     ],
   });
-  const empty = emptyState('clock', 'Nothing was changed yet', 'Each change of a value appears here, and can be undone.');
+  const empty = emptyState('clock', 'Nothing was changed yet', 'Each change appears here, and can be undone.');
   return card(null, table([['Revision'], ['Who'], ['Changes'], ['', 'number']], history.map(toRow), empty));
 };
 

@@ -16,7 +16,8 @@ const shortTime = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', time
 const isMissing = (value) => value === null || value === undefined;
 
 /** Format a whole number: "12,345", or "1.2M" from a million on. */
-export const number = (value) => (isMissing(value) ? NO_VALUE : (Math.abs(value) >= 1e6 ? compact : whole).format(value));
+export const number = (value) =>
+  (isMissing(value) ? NO_VALUE : (Math.abs(value) >= 1e6 ? compact : whole).format(value));
 
 /** Format a number with three significant digits: "0.25", "12.3K". */
 export const amount = (value) => short.format(value);

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { icon } from './icons.js';
-import { bar, count, duration, formatExactTime, number, state, when } from './show.js';
+import { bar, capitalize, count, duration, formatExactTime, number, state, when } from './show.js';
 
 const STRIP_LENGTH = 12;
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
@@ -47,7 +47,7 @@ const describeCron = (cron, timezone) => {
 const describeSchedule = ({ spec, source, changes }) => {
   const { schedule, after, timezone = 'UTC' } = spec;
   if (schedule?.startsWith('every ')) {
-    return schedule.replace('every', 'Every').replace(/(\d) ?([smhdw])\b/g, (_, n, unit) => `${n} ${INTERVAL_UNITS[unit]}`);
+    return capitalize(schedule).replace(/(\d) ?([smhdw])\b/g, (_, digit, unit) => `${digit} ${INTERVAL_UNITS[unit]}`);
   }
   if (schedule) return describeCron(schedule, timezone) ?? h('code', null, schedule);
   if (after) return `After ${after.join(', ')}`;
@@ -126,5 +126,6 @@ export const renderRunStrip = (task) => {
   const blanks = Array.from({ length: STRIP_LENGTH - marks.length }, () => h('i'));
   const failed = task.recent_runs.filter((run) => run.state === 'failed').length;
   const label = `${number(failed)} of the last ${count(task.recent_runs.length, 'run')} failed`;
-  return [h('a.run-strip', { href: `#/tasks/${task.id}/runs`, 'aria-label': label }, blanks, marks), renderRunNote(task)];
+  const strip = h('a.run-strip', { href: `#/tasks/${task.id}/runs`, 'aria-label': label }, blanks, marks);
+  return [strip, renderRunNote(task)];
 };

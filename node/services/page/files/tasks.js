@@ -5,7 +5,9 @@ import { get, post } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
 import { capitalize, card, count, emptyState, number, pageTitle } from './show.js';
-import { renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName } from './task-cells.js';
+import {
+  renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
+} from './task-cells.js';
 import { countTasks, findDifferingTasks } from './verdict.js';
 
 const COLUMNS = [
@@ -79,7 +81,9 @@ const renderFilters = (mesh, filter, go) => {
   const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
   const states = STATES.filter((word) => mesh.tasks[word] || word === filter.state);
   const renderStateChip = (word) => renderChip(
-    [capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))], filter.state === word, () => go({ state: word }));
+    [capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))],
+    filter.state === word,
+    () => go({ state: word }));
   return h('div.filters', null,
     renderSearch('Search by name', filter.name, (text) => go({ name: toPattern(text) })),
     !mesh.tenant && renderSearch('Tenant', filter.tenant, (text) => go({ tenant: text })),
@@ -135,7 +139,9 @@ const renderHeading = ({ title, order, kind }, sort, go) => {
   if (!order) return h('th', { class: kind, scope: 'col' }, title);
   const key = order.replace('-', '');
   const isSorted = sort.replace('-', '') === key;
-  const [direction, arrow, reversed] = sort.startsWith('-') ? ['descending', ' ↓', key] : ['ascending', ' ↑', `-${key}`];
+  const [direction, arrow, reversed] = sort.startsWith('-')
+    ? ['descending', ' ↓', key]
+    : ['ascending', ' ↑', `-${key}`];
   return h('th', { class: kind, scope: 'col', 'aria-sort': isSorted && direction },
     h('button.plain', { onclick: () => go({ sort: isSorted ? reversed : order }) }, title, isSorted && arrow));
 };
@@ -146,7 +152,8 @@ const renderList = (page, { mesh, filter, sort, go, refresh }) => {
     return card(null, emptyState('search', 'No task matches', 'Try another name, or remove a filter.', clear));
   }
   const mayChange = hasRole('operator');
-  const markAll = mayChange && h('th.col-mark', null, renderCheckbox('Mark all', page.items.map(({ id }) => id), refresh));
+  const ids = page.items.map(({ id }) => id);
+  const markAll = mayChange && h('th.col-mark', null, renderCheckbox('Mark all', ids, refresh));
   const renderMark = (task) =>
     mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${task.name ?? task.id}`, [task.id], refresh));
   return card(null,
@@ -172,7 +179,7 @@ export const tasks = async ({ mesh, query, refresh }) => {
     renderFilters(mesh, filter, go),
     (cause || groups.length > 0) && renderCauses(groups, cause, go),
     page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
-    page.partial && h('p.notice', null, `Tasks may be missing: no node answered for ${count(page.missing.length, 'slot')}.`),
+    page.partial && h('p.notice', null, 'Tasks may be missing, because some nodes did not answer.'),
     renderList(page, { mesh, filter, sort, go, refresh }),
     h('div.actions', null,
       query.has('cursor') && h('button', { onclick: () => go({}) }, 'First page'),

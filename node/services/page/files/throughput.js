@@ -5,7 +5,9 @@ import { lines } from './chart.js';
 import { h } from './dom.js';
 import { card } from './show.js';
 
-const SERIES = { records: 'Records', bytes: 'Bytes', runs: 'Runs', failed_runs: 'Failed runs', dead_letters: 'Dead letters' };
+const SERIES = {
+  records: 'Records', bytes: 'Bytes', runs: 'Runs', failed_runs: 'Failed runs', dead_letters: 'Dead letters',
+};
 const SPANS = { hour: 'Hour', day: 'Day', month: 'Month' };
 const MIN_STEPS = 24; // a young mesh shows at least this many steps
 

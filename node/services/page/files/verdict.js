@@ -10,8 +10,8 @@ const CHECKS = [
     title: 'Stopped',
     rules: ['stopped', 'quarantined', 'blocked', 'stalled'],
     tone: 'failed',
-    one: 'has stopped streams',
-    many: 'have stopped streams',
+    one: 'has stopped, or has stopped streams',
+    many: 'have stopped, or have stopped streams',
   },
   {
     id: 'different',
@@ -94,12 +94,13 @@ const judgeWithoutFindings = (mesh) => {
   }
   if (paused) {
     const detail = 'Paused tasks collect nothing, so their data grows older. No other problem is known.';
-    return { tone: 'paused', label: `${paused} paused`, headline: `${count(paused, 'task is', 'tasks are')} paused`, detail };
+    const headline = `${count(paused, 'task is', 'tasks are')} paused`;
+    return { tone: 'paused', label: `${count(paused, 'task')} paused`, headline, detail };
   }
   if (!(running || pending || scheduled || succeeded)) {
     return { tone: 'idle', label: 'No data yet', headline: 'Nothing is being collected', detail: 'No task is active.' };
   }
-  const headline = running || pending ? 'Your data is being collected, without problems' : 'Your data is complete and fresh';
+  const headline = running || pending ? 'Your data is being collected' : 'Your data is complete and fresh';
   return { tone: 'good', label: 'All good', headline, detail: 'Nothing has failed, is late, or was set aside.' };
 };
 
@@ -107,7 +108,8 @@ const judgeWithoutFindings = (mesh) => {
 export const judgeData = (mesh) => {
   const [worst, ...others] = runChecks(mesh).filter((check) => check.tasks > 0);
   if (!worst) return judgeWithoutFindings(mesh);
-  const detail = others.length ? `Also, ${new Intl.ListFormat('en').format(others.map(describeCheck))}.` : 'No other problem is known.';
+  const more = new Intl.ListFormat('en').format(others.map(describeCheck));
+  const detail = more ? `Also, ${more}.` : 'No other problem is known.';
   const label = worst.id === 'failing' ? `${count(worst.tasks, 'task')} failing` : 'Check your data';
   return { tone: worst.tone, label, headline: describeCheck(worst), detail };
 };
