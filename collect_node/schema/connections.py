@@ -64,6 +64,24 @@ class ConnectionSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         return "ConnectionSpec(...)"
 
 
+class ConnectionPatch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Changes of a connection; see `ConnectionSpec`. What is left out stays as it is.
+
+    `options` are merged into the stored ones, and null removes one. For `tls` and `ssh`, null removes the setting.
+    """
+
+    url: str | None = None
+    password: str | None = None
+    options: dict[str, Any] = {}
+    tls: TlsFiles | None = None
+    ssh: SshTunnel | None = None
+    nodes: tuple[str, ...] = ()
+    allow_sql: bool | None = None
+
+    def __repr__(self) -> str:
+        return "ConnectionPatch(...)"
+
+
 class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A connection, without its credentials.
 
@@ -75,6 +93,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `place`: a hash of its servers and its database. `fingerprint` is the same, unless the database has only moved.
     - `moved_ms`: when it last changed to another database, in Unix milliseconds, or 0.
     - `plugin`: the default plugin. It is empty for a file store, where the format of the files chooses the plugin.
+    - `tasks`: the unfinished and scheduled tasks that use it, if they were asked for. At most 21 are named.
     """
 
     name: str
@@ -91,6 +110,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     place: str = ""
     moved_ms: int = 0
+    tasks: tuple[str, ...] = ()
 
 
 class ConnectionChange(msgspec.Struct, kw_only=True):
@@ -107,16 +127,27 @@ class ConnectionChange(msgspec.Struct, kw_only=True):
 
 
 class ConnectionStream(msgspec.Struct, kw_only=True):
-    """A table, a collection or a file. `records` is an estimate, or null if the system has none."""
+    """A table, a collection or a file. `records` is an estimate, or null if the system has none.
+
+    - `cursor`: the column that seems to hold the time of the last change, or null. `cursors`: all that could be one.
+    - `skipped`: why a task for the whole database leaves it out, or "".
+    """
 
     name: str
     records: int | None = None
     key: list[str] = []
+    cursor: str | None = None
+    cursors: list[str] = []
+    skipped: str = ""
 
 
 class ConnectionTest(msgspec.Struct, kw_only=True):
-    """A successful test. `node` made the connection. `streams` is filled only if they were asked for."""
+    """A successful test. `node` made the connection.
+
+    `streams` is filled only if they were asked for. `schemas` then names the other SQL schemas that have tables.
+    """
 
     node: str = ""
     note: str = ""
     streams: list[ConnectionStream] = []
+    schemas: list[str] = []

@@ -2,13 +2,15 @@
 
 import asyncio
 import contextlib
-from typing import Any
+import re
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Source
+from collect_node.plugin import CollectError, Permanent, PluginContext, Source, Stream
 from collect_node.plugin.changes import ChangeContext
+from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
@@ -16,12 +18,22 @@ from node.execution.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table
 
+if TYPE_CHECKING:
+    from plugins.sql.source import SqlSource
+
 PROBE_TIMEOUT = 15.0
 """Seconds. The answer must come before a client gives up."""
-CHANGES_TIMEOUT = 2.0
+DETAILS_TIMEOUT = 2.0
 MAX_STREAMS = 5000
 TEST, LIST = "test-connection", "list-streams"
 """The `shard` in the key of a job of the kind "try" that probes a connection."""
+MAX_CURSORS = 12
+MAX_COUNTED_TABLES = 100
+"""Tables without statistics whose rows are counted."""
+_CHANGE_TIME = re.compile(
+    r"(last|date|time|row|system)*(updated?|modified|changed|modstamp|mtime)(at|on|date|time|timestamp|ts|utc)*"
+)
+"""Names such as `updated_at` and `LastModifiedDate`, in lower case and without underscores."""
 
 
 def build_probe_job(
@@ -43,16 +55,16 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
             if plugins.source == "http":
                 return ConnectionTest(note=await _request_base_url(context))
             if plugins.source == "lines":
-                streams = await _list_objects(context)
+                found = ConnectionTest(streams=await _list_objects(context))
             else:
-                streams = await _list_streams(source_class(), context, is_queue=plugins.source == "rabbitmq")
+                found = await _list_streams(source_class(), context, plugins.source, in_detail=lists)
     except TimeoutError:
         if not limit.expired():
             raise
         raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
-    note = f"only the first {MAX_STREAMS:,} are listed" if len(streams) > MAX_STREAMS else ""
+    note = f"only the first {MAX_STREAMS:,} are listed" if len(found.streams) > MAX_STREAMS else ""
     if lists:
-        return ConnectionTest(streams=streams[:MAX_STREAMS], note=note)
+        return replace(found, streams=found.streams[:MAX_STREAMS], note=note)
     return ConnectionTest(note=await _describe_change_capture(plugins))
 
 
@@ -63,7 +75,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
         table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
         spec = replace(plugins.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
-            async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
+            async with asyncio.timeout(DETAILS_TIMEOUT), contextlib.AsyncExitStack() as stack:
                 source = await plugins.derive_plugins(
                     replace(plugins.job, spec=msgspec.json.encode(spec))
                 ).create_source()
@@ -73,17 +85,42 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
     return ""
 
 
-async def _list_streams(source: Source[Any], context: PluginContext, *, is_queue: bool) -> list[ConnectionStream]:
+async def _list_streams(source: Source[Any], context: PluginContext, plugin: str, *, in_detail: bool) -> ConnectionTest:
     async with contextlib.AsyncExitStack() as stack:
         await source.initialize(context)
         stack.push_async_callback(source.shutdown)
         try:
-            streams = await source.discover()
+            found = ConnectionTest(streams=[_describe_stream(stream) for stream in await source.discover()])
         except Permanent as error:
-            if not (is_queue and context.options.queue in str(error)):  # the server has let us look for the queue
+            if plugin != "rabbitmq" or context.options.queue not in str(error):
                 raise
-            return []
-    return [ConnectionStream(name=at.name, records=at.records, key=list(at.schema.key)) for at in streams]
+            return ConnectionTest()  # the server has let us look for the queue
+        if in_detail and plugin == "sql":
+            await _add_sql_details(found, cast("SqlSource", source))
+        elif in_detail and plugin == "mongodb" and found.streams:
+            collections = set(await source.list_streams())
+            for stream in found.streams:
+                stream.skipped = "" if stream.name in collections else "a view"
+    return found
+
+
+def _describe_stream(stream: Stream) -> ConnectionStream:
+    """Propose only a time of change as the cursor: with an id or a time of creation, updates would be missed."""
+    fields, key = stream.schema.fields, list(stream.schema.key)
+    times = [field.name for field in fields if field.type.kind in ("timestamp", "datetime")]
+    others = [field.name for field in fields if field.type.kind == "date" or field.type.kind in INTEGER_RANGES]
+    cursor = next((name for name in times if _CHANGE_TIME.fullmatch(name.lower().replace("_", ""))), None)
+    cursors = sorted([*times, *others], key=lambda name: name != cursor)[:MAX_CURSORS]
+    return ConnectionStream(name=stream.name, records=stream.records, key=key, cursor=cursor, cursors=cursors)
+
+
+async def _add_sql_details(found: ConnectionTest, source: "SqlSource") -> None:
+    """Add the other schemas, and the rows of new tables, for which the database has no estimate yet."""
+    found.schemas = await source.list_other_schemas()
+    with contextlib.suppress(CollectError, TimeoutError):
+        async with asyncio.timeout(DETAILS_TIMEOUT):
+            for stream in [stream for stream in found.streams if not stream.records][:MAX_COUNTED_TABLES]:
+                stream.records = await source.count_small_table(stream.name)
 
 
 async def _request_base_url(context: PluginContext) -> str:

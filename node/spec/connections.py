@@ -11,7 +11,7 @@ import base64
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
@@ -21,7 +21,7 @@ from msgspec.structs import asdict, replace
 from collect_node.plugin import InvalidOption, Plugin
 from collect_node.plugin.hosts import InvalidHost, parse_hosts
 from collect_node.plugin.options import check_hosts
-from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionSpec
+from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
 from node.spec.problems import redact_value
@@ -271,6 +271,71 @@ def _hash_place(spec: ConnectionSpec) -> str:
         spec.ssh and (spec.ssh.host, spec.ssh.port),
     ]
     return hashlib.blake2b(msgspec.json.encode(place), digest_size=4).hexdigest()
+
+
+# ---- changing a connection
+
+
+def patch_connection(
+    stored: Connection, patch: ConnectionPatch, given: Collection[str], registry: PluginRegistry
+) -> Connection:
+    """Apply the fields of `patch` that were `given`. Raises InvalidOption.
+
+    Stored credentials never go to another server: whoever chooses that server could read them there.
+    """
+    old, info = stored.spec, stored.info
+
+    def build_from(base: ConnectionSpec) -> Connection:
+        changes = {name: getattr(patch, name) for name in ("tls", "ssh") if name in given}
+        changes |= {name: getattr(patch, name) for name in ("url", "allow_sql") if getattr(patch, name) is not None}
+        spec = replace(base, nodes=patch.nodes, **changes)
+        spec = _replace_password(spec, patch.password) if patch.password else spec
+        spec = replace(spec, options=_merge_options(spec.options, patch.options))
+        return build_connection(info.name, info.tenant, spec, registry, granted=info.granted)
+
+    if patch.url and ":" in patch.url.partition("://")[2].rpartition("@")[0]:
+        raise InvalidOption("url", "contains a password", remedy="give it as password")
+    if _describe_route((changed := build_from(old)).spec) == _describe_route(old):
+        return changed
+    public = {name: value for name, value in old.options.items() if name == "tls"}
+    if (old.password or public != old.options) and not (patch.password or patch.options.keys() - {"tls"}):
+        raise InvalidOption("password", "is needed again, because the server changes", remedy="enter the credentials")
+    return build_from(replace(old, password=None, options=public))
+
+
+def _describe_route(spec: ConnectionSpec) -> object:
+    """Return what decides which servers get the credentials. A parameter of a driver may name a host too."""
+    parts = urlsplit(spec.url)
+    return addresses.get_scheme(spec.url), parts.query, list_servers(spec), list_sign_in_urls(spec), spec.ssh
+
+
+def _replace_password(spec: ConnectionSpec, password: str) -> ConnectionSpec:
+    """Set the password, and remove the option into which `_split_credentials` has moved the earlier one."""
+    if store := get_store_option(spec.url):
+        removed = dict.fromkeys([_STORE_PASSWORDS.get(store, "account_key"), "sas_token"])
+        return replace(spec, password=password, options=_merge_options(spec.options, {store: removed}))
+    if not spec.url.startswith(("http://", "https://")):
+        return replace(spec, password=password)
+    headers = dict(spec.options.get("headers", {}))
+    kind, _, login = str(headers.pop("Authorization", "")).partition(" ")
+    if kind == "Basic" and "@" not in spec.url:
+        with contextlib.suppress(ValueError):
+            user = base64.b64decode(login).decode().partition(":")[0]
+            spec = replace(spec, url=spec.url.replace("://", f"://{quote(user, safe='')}@", 1))
+    return replace(spec, password=password, options=spec.options | {"headers": headers})
+
+
+def _merge_options(stored: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
+    """Apply a JSON merge patch (RFC 7396)."""
+    merged = dict(stored)
+    for name, value in patch.items():
+        if value is None:
+            merged.pop(name, None)
+        elif isinstance(value, dict):
+            merged[name] = _merge_options(inner if isinstance(inner := merged.get(name), dict) else {}, value)
+        else:
+            merged[name] = value
+    return merged
 
 
 # ---- a connection in a task

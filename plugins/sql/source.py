@@ -152,6 +152,16 @@ class SqlSource(Source[SqlSourceOptions]):
                 streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
 
+    async def list_other_schemas(self) -> list[str]:
+        return await (await self._ensure_connected()).list_other_schemas(self.options.schema or "")
+
+    async def count_small_table(self, name: str, limit: int = 1_000_000) -> int | None:
+        """Count the rows of a table. None: it has `limit` rows or more."""
+        db = await self._ensure_connected()
+        rows = f"SELECT 1 AS one FROM {db.quote_table(self.options.schema, name)} LIMIT {limit}"  # noqa: S608 -- quoted
+        [[count]] = await db.fetch_rows(f"SELECT count(*) FROM ({rows}) AS counted")  # noqa: S608 -- as above
+        return int(count) if count < limit else None
+
     async def list_streams(self) -> list[str]:
         options, db = self.options, await self._ensure_connected()
         names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]

@@ -1,7 +1,9 @@
 """/v1/connections: adds, lists, tests and removes named connections. No answer contains their credentials."""
 
+import contextlib
 import uuid
 from collections import Counter
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
@@ -9,11 +11,12 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
-from collect_node.plugin import InvalidOption
+from collect_node.plugin import InvalidOption, Retryable
 from collect_node.schema.connections import (
     NAME_PATTERN,
     ConnectionChange,
     ConnectionInfo,
+    ConnectionPatch,
     ConnectionSpec,
     ConnectionTest,
 )
@@ -21,7 +24,7 @@ from collect_node.schema.spec import Name
 from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, record_change
 from node.api.request import read_typed_body
-from node.api.route import delete, get, post, put
+from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
@@ -30,7 +33,7 @@ from node.problems import Refused, build_not_found, build_refusal, build_validat
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
-from node.spec.connections import Connection, build_connection, make_connection_key
+from node.spec.connections import Connection, build_connection, make_connection_key, patch_connection
 from node.spec.problems import MASK, find_closest_word
 from node.spec.tenant_grants import DEFAULT
 
@@ -56,12 +59,13 @@ def _choose_tenant(
 
 
 Owner = Annotated[str, From(_choose_tenant)]
+SameDatabase = Annotated[bool, Param("The database has only moved, so tasks keep their cursors.")]
 
 
-class ListDependentTasks(Call[list[str]], name="connection-tasks"):
-    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use this connection."""
+class ListDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
+    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots, by their connections."""
 
-    key: str
+    keys: list[str]
 
 
 class ProbeConnection(Call[ConnectionTest], name="connection-probe"):
@@ -82,12 +86,18 @@ class ConnectionRoutes:
 
     @get("/v1/connections", role="viewer", scope="tenant")
     async def list_connections(
-        self, caller: Caller, tenant: Annotated[Name | None, Param("Only those of this tenant.")] = None
+        self,
+        caller: Caller,
+        tenant: Annotated[Name | None, Param("Only those of this tenant.")] = None,
+        *,
+        tasks: Annotated[bool, Param("Also name the unfinished and scheduled tasks that use each.")] = False,
     ) -> list[ConnectionInfo]:
         """List the connections, without their credentials."""
         wanted = caller.tenant or tenant
         connections = sorted(self._host.health.list_connections().values(), key=lambda info: (info.tenant, info.name))
-        return [self._add_holders(info) for info in connections if wanted in (None, info.tenant)]
+        shown = {make_connection_key(at.tenant, at.name): at for at in connections if wanted in (None, at.tenant)}
+        users = await self._find_dependent_tasks([*shown]) if tasks and shown else {}
+        return [replace(self._add_holders(info), tasks=users.get(key, ())) for key, info in shown.items()]
 
     @get("/v1/connections/{name}", role="viewer", scope="tenant", problems=(404,))
     async def get_connection(self, name: ConnectionName, owner: Owner) -> ConnectionInfo:
@@ -112,7 +122,7 @@ class ConnectionRoutes:
         caller: Caller,
         request: web.Request,
         *,
-        same_database: Annotated[bool, Param("The database has only moved, so tasks keep their cursors.")] = False,
+        same_database: SameDatabase = False,
     ) -> ConnectionChange:
         """Add a connection, or replace the one of this name.
 
@@ -120,14 +130,53 @@ class ConnectionRoutes:
         passes on nothing except its `nodes`.
         """
         key, known = make_connection_key(owner, name), self._host.health.list_connections()
-        connection = await self._read_connection(request, name, owner, granted=caller.tenant is None)
-        before, info = known.get(key), connection.info
+        with _hide_input():
+            spec, _ = await read_typed_body(request, ConnectionSpec)
+            spec = replace(spec, nodes=self._distribution.choose_nodes(key, spec.nodes))
+            connection = build_connection(name, owner, spec, self._host.registry, granted=caller.tenant is None)
         self._distribution.require_room(caller.tenant, key)
         count = sum(other.tenant == owner for other in known.values())
-        if caller.tenant and before is None and count >= MAX_CONNECTIONS_PER_TENANT:
+        if caller.tenant and key not in known and count >= MAX_CONNECTIONS_PER_TENANT:
             detail = f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first"
             raise build_refusal(403, "too-many-connections", detail)
-        info, warnings = await self._compare_with_last_version(info, same_database=same_database)
+        return await self._store_connection(request, connection, same_database=same_database)
+
+    @patch("/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionPatch, problems=(404, 409, 422, 503))
+    async def change_connection(
+        self,
+        name: ConnectionName,
+        owner: Owner,
+        caller: Caller,
+        request: web.Request,
+        *,
+        same_database: SameDatabase = False,
+    ) -> ConnectionChange:
+        """Change some settings of a connection, such as its password, and keep the others.
+
+        If the server, the SSH tunnel or the parameters of the URL change, the credentials must be given again. The
+        admin of a tenant cannot change a connection that an admin of the whole mesh has added.
+        """
+        info, key = await self.get_connection(name, owner), make_connection_key(owner, name)
+        if caller.tenant and info.granted:
+            detail = "an admin of the whole mesh has added this connection; ask them to change it, or add your own"
+            raise build_refusal(403, "tenant", detail)
+        try:
+            stored = self._host.secrets.read_connection(owner, name)
+        except Retryable:
+            detail = f"this node does not store the connection; ask one that does: {', '.join(info.nodes) or 'none'}"
+            raise build_refusal(409, "no-node", detail) from None
+        with _hide_input():
+            changes, given = await read_typed_body(request, ConnectionPatch)
+            changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
+            connection = patch_connection(stored, changes, given, self._host.registry)
+        return await self._store_connection(request, connection, same_database=same_database)
+
+    async def _store_connection(
+        self, request: web.Request, connection: Connection, *, same_database: bool
+    ) -> ConnectionChange:
+        key = make_connection_key(connection.info.tenant, connection.info.name)
+        before = self._host.health.list_connections().get(key)
+        info, warnings = await self._compare_with_last_version(connection.info, same_database=same_database)
         if before is not None and before.granted and not info.granted:
             warnings.append("an admin of the whole mesh had added it; now it reaches only the networks of the tenant")
         known_nodes = {facts.name for facts in self._host.node_facts.values()}.union(self._host.list_dead_nodes())
@@ -157,22 +206,6 @@ class ConnectionRoutes:
         warning = f"it now leads to another database; of the tasks that use it ({tasks}), {_STOP_WARNING}"
         return replace(info, moved_ms=read_wall_ms()), [warning] if tasks else []
 
-    async def _read_connection(self, request: web.Request, name: str, owner: str, *, granted: bool) -> Connection:
-        """Read and check the body. Errors never echo the input, because it has credentials."""
-        try:
-            spec, _ = await read_typed_body(request, ConnectionSpec)
-            nodes = self._distribution.choose_nodes(make_connection_key(owner, name), spec.nodes)
-            return build_connection(name, owner, replace(spec, nodes=nodes), self._host.registry, granted=granted)
-        except Refused as refused:
-            for item in refused.problem.errors:
-                item.value = None
-            raise
-        except InvalidOption as error:
-            item = ProblemItem(
-                pointer=f"/{error.field}", message=error.message, allowed=error.allowed, remedy=error.remedy
-            )
-            raise build_validation_error([item], "the connection") from None
-
     @delete("/v1/connections/{name}", role="admin", scope="tenant", problems=(404, 409, 503))
     async def remove_connection(
         self,
@@ -195,14 +228,22 @@ class ConnectionRoutes:
         )
 
     async def _list_dependent_tasks(self, key: str) -> str:
-        answers = await self._host.ask_live_nodes(ListDependentTasks(key))
-        names = sorted({name for answer in answers.values() for name in answer or ()})
+        names = (await self._find_dependent_tasks([key]))[key]
         return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
 
+    async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
+        answers = [answer for answer in (await self._host.ask_live_nodes(ListDependentTasks(keys))).values() if answer]
+        found = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
+        return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in found.items()}
+
     @handles
-    async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> list[str]:
-        tasks = (task for task in self._host.core.scheduler.tasks.values() if call.key in task.needs.secrets)
-        return [task.effective.spec.name or str(task.id) for task in tasks][: MAX_NAMED_TASKS + 1]
+    async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> dict[str, list[str]]:
+        found: dict[str, list[str]] = {key: [] for key in call.keys}
+        for task in self._host.core.scheduler.tasks.values():
+            for key in task.needs.secrets:
+                if key in found and len(found[key]) <= MAX_NAMED_TASKS:
+                    found[key].append(task.effective.spec.name or str(task.id))
+        return found
 
     @post("/v1/connections/{name}/test", role="operator", scope="tenant", problems=(404, 409, 422, 429, 503))
     async def test_connection(
@@ -245,3 +286,17 @@ class ConnectionRoutes:
         if report.state != "done":
             raise build_refusal(422, "connection-failed", report.error or "the test was interrupted; try again")
         return replace(msgspec.convert(report.notes, ConnectionTest), node=host.config.node.name)
+
+
+@contextlib.contextmanager
+def _hide_input() -> Iterator[None]:
+    """Refuse an invalid connection without echoing the input, because it has credentials."""
+    try:
+        yield
+    except Refused as refused:
+        for item in refused.problem.errors:
+            item.value = None
+        raise
+    except InvalidOption as error:
+        item = ProblemItem(pointer=f"/{error.field}", message=error.message, allowed=error.allowed, remedy=error.remedy)
+        raise build_validation_error([item], "the connection") from None

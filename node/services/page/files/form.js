@@ -5,10 +5,10 @@
 //
 // Draw the fields once and keep the elements: they hold what was typed.
 
-import { ask } from './api.js';
+import { Problem, postText } from './api.js';
 import { h } from './dom.js';
 import { TypedSecret, isCredentialName, splitPassword } from './secrets.js';
-import { prose } from './show.js';
+import { capitalize, prose } from './show.js';
 
 const SHORT_FORM = 6; // a form with at most this many options shows all of them at once
 const ACRONYMS = /\b(api|csv|gcs|http|id|json|s3|sas|sftp|sql|ssh|tls|ttl|url)(s?)\b/g;
@@ -38,13 +38,9 @@ export function formatLabel(name) {
   return capitalize(words.replace(ACRONYMS, (_, acronym, plural) => acronym.toUpperCase() + plural));
 }
 
-/** Begin a text with a capital letter. */
-export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-
 /** Convert a task, given as an object or as TOML, with the node's help. Resolves to `{toml, task}`. */
 export function formatTask(task) {
-  if (typeof task === 'string') return ask('POST', '/v1/tasks/format', task, 'application/toml');
-  return ask('POST', '/v1/tasks/format', JSON.stringify(task));
+  return postText('/v1/tasks/format', typeof task === 'string' ? task : JSON.stringify(task));
 }
 
 /**
@@ -68,6 +64,7 @@ export function drawFields(schema, values, settings = {}) {
   const needed = new Set([...required, ...(first ?? []), ...names.filter(isNeeded)]);
   const drawGroup = (group) => group.length > 0 && h('div.fields', null, group.map((name) => drawOption({
     name,
+    label: chooseLabel(name, properties[name]),
     schema: properties[name],
     pointer: `${pointer}/${name}`,
     required: required.includes(name) && !settings.optional,
@@ -106,6 +103,9 @@ const takesSecret = (schema) => listVariants(schema).some((variant) => variant.p
 const takesOnlySecret = (schema) => takesSecret(schema) && !listTypes(schema).includes('string');
 const isTable = (value) => value?.constructor === Object;
 
+/** A `title` in lower case names a type, such as "duration", and not the option. */
+const chooseLabel = (name, { title = '' }) => (/^[A-Z]/.test(title) ? title : formatLabel(name));
+
 function setValue({ values, name, onchange }, value) {
   if (value === undefined) delete values[name];
   else values[name] = value;
@@ -132,7 +132,7 @@ function drawNestedOptions(option, schema) {
   const onchange = () => setValue(option, Object.keys(values).length ? values : undefined);
   const { pointer, definitions, secrets, required } = option;
   const details = h('details.nested', { open: required || option.name in option.values },
-    h('summary', null, formatLabel(option.name)),
+    h('summary', null, option.label),
     h('p.quiet', null, prose(option.schema.description ?? schema.description ?? '')));
   const drawContent = () => details.append(
     drawFields(schema, values, { pointer, definitions, secrets, onchange, optional: !required }));
@@ -149,7 +149,7 @@ function drawChoice(option) {
   const choices = [[undefined, unset], ...allowed.map((value) => [value, describe(value)])];
   const attributes = { 'data-pointer': pointer, required };
   const select = drawSelect(choices, values[name], (value) => setValue(option, value), attributes);
-  return drawField(formatLabel(name), select, schema.description);
+  return drawField(option.label, select, schema.description);
 }
 
 function typeSecret(current, label, text) {
@@ -166,10 +166,15 @@ function drawSecret(option) {
     'data-pointer': pointer,
     required: required && !before,
     placeholder: before && 'Hidden. Type to replace it.',
-    oninput: () => {
-      const stored = before instanceof TypedSecret ? undefined : before;
-      setValue(option, typeSecret(values[name], pointer, input.value) ?? stored);
-    },
+    oninput: () => commit(input.value),
+  });
+  const commit = (text) => setValue(option, typeSecret(values[name], pointer, text) ?? (before?.secret && before));
+  input.addEventListener('paste', (event) => {
+    const text = event.clipboardData.getData('text');
+    if (!text.trim().includes('\n')) return;
+    event.preventDefault(); // the field would drop the line ends, which a PEM key needs
+    input.value = text;
+    commit(text);
   });
   const useStored = (secret) => {
     input.value = '';
@@ -177,10 +182,10 @@ function drawSecret(option) {
     setValue(option, secret && { secret });
   };
   const choices = [[undefined, 'Or use a stored secret…'], ...secrets.map((secret) => [secret, secret])];
-  const label = `Stored secret for ${formatLabel(name)}`;
+  const label = `Stored secret for ${option.label}`;
   const stored = secrets.length > 0 && drawSelect(choices, before?.secret, useStored, { 'aria-label': label });
-  const help = `${schema.description ?? ''} It is stored as a secret, and never shown again.`;
-  return drawField(formatLabel(name), input, help, stored);
+  const help = `${schema.description ?? ''} Stored as a secret, and never shown again.`;
+  return drawField(option.label, input, help, stored);
 }
 
 function drawText(option) {
@@ -206,7 +211,7 @@ function drawText(option) {
     },
   });
   const isList = listTypes(schema).includes('array') && !isTable(schema.examples?.[0]?.[0]);
-  return drawField(formatLabel(name), input, `${schema.description ?? ''}${isList ? ' Separate several by commas.' : ''}`);
+  return drawField(option.label, input, `${schema.description ?? ''}${isList ? ' Separate several by commas.' : ''}`);
 }
 
 /** Move the password of a URL to the option `password`, or else make the whole URL a secret. */
@@ -275,12 +280,12 @@ function drawPairs(option) {
   rows.append(...pairs.flatMap((pair) => drawPair(option, pair, commit)));
   addEmptyRow();
   return h('fieldset.field', { 'data-pointer': pointer },
-    h('legend', null, formatLabel(name)),
+    h('legend', null, option.label),
     rows,
     schema.description && h('small.quiet', null, prose(schema.description)));
 }
 
-function drawPair({ schema, name, pointer }, pair, commit) {
+function drawPair({ schema, label, pointer }, pair, commit) {
   const valueSchema = listVariants(schema).find((variant) => variant.additionalProperties)?.additionalProperties ?? {};
   const mayBeSecret = takesSecret(valueSchema) || valueSchema.title === 'any value';
   const isSecret = () => mayBeSecret && (isCredentialName(pair.key) || Boolean(splitPassword(value.value).password));
@@ -293,9 +298,9 @@ function drawPair({ schema, name, pointer }, pair, commit) {
     else if (value.value || !isStored) pair.value = parseText(value.value, valueSchema);
     commit();
   };
-  const key = h('input', { 'aria-label': `${formatLabel(name)}: name`, placeholder: exampleKey, value: pair.key, oninput });
+  const key = h('input', { 'aria-label': `${label}: name`, placeholder: exampleKey, value: pair.key, oninput });
   const value = h('input', {
-    'aria-label': `${formatLabel(name)}: value`,
+    'aria-label': `${label}: value`,
     autocomplete: 'off',
     placeholder: isStored ? 'Hidden. Type to replace it.' : formatValue(exampleValue?.secret ? 'Value' : exampleValue),
     value: isStored ? '' : formatValue(pair.value),
@@ -325,4 +330,35 @@ export function drawProblem({ message, errors = [] }, title) {
   return h('div.notice.bad', { role: 'alert' },
     title && h('p', null, h('strong', null, title)),
     errors.length ? h('ul', null, errors.map(drawError)) : h('p', null, prose(capitalize(message))));
+}
+
+/**
+ * Draw a form that waits for `submit`, and shows a refusal of the API above its buttons.
+ * @param {*} content The fields.
+ * @param {object} settings `label`: the text of the main button. `before`, `extra`: further buttons. `submit`: an async
+ *   function. `drawRefusal`: takes the place of `drawProblem`.
+ */
+export function drawSubmitForm(content, { label, before, extra, submit, drawRefusal = drawProblem }) {
+  const refusal = h('div.stack', { hidden: true });
+  const button = h('button.primary', null, label);
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    if (button.ariaDisabled) return;
+    button.ariaDisabled = 'true'; // a disabled button would lose the focus
+    refusal.hidden = true;
+    markProblems(form, null);
+    try {
+      await submit();
+    } catch (error) {
+      if (!(error instanceof Problem)) throw error;
+      refusal.replaceChildren(h('div.stack', null, drawRefusal(error)));
+      refusal.hidden = false;
+      markProblems(form, error);
+      button.scrollIntoView({ block: 'nearest' });
+    } finally {
+      button.ariaDisabled = null;
+    }
+  };
+  const form = h('form', { onsubmit }, content, refusal, h('div.actions.form-buttons', null, before, extra, button));
+  return form;
 }

@@ -1,185 +1,169 @@
-// A new task: a form made from what the node says of its plugins, or text. The node checks it before it is submitted.
+// The wizard that creates a task. It keeps the draft, shows the step that the address names, and the matching TOML.
 
-import { Problem, get, post, postText } from './api.js';
-import { h, patch } from './dom.js';
-import { card, number, prose, table, when } from './show.js';
+import { Problem, get } from './api.js';
+import { h } from './dom.js';
+import { buildTask, createDraft, hasTables } from './draft.js';
+import { drawSubmitForm, formatTask } from './form.js';
+import { drawConnectStep, drawDestinationStep, drawSourceStep } from './new-endpoints.js';
+import { drawPreviewStep } from './new-preview.js';
+import { drawStartStep } from './new-start.js';
+import { drawTablesStep } from './new-tables.js';
+import { drawTextStep } from './new-text.js';
+import { hasRole } from './role.js';
+import { card, emptyState, pageTitle } from './show.js';
 
-const FIRST = 5; // options that are shown at once where none is required
-const TABLES = ['source', 'sink', 'transform'];
+const TOML_DELAY_MS = 120;
+const STEPS = [
+  { name: '', title: 'Source', draw: drawSourceStep },
+  { name: 'connect', title: 'Connect', draw: drawConnectStep },
+  { name: 'tables', title: 'Tables', draw: drawTablesStep, applies: (draft) => !draft.source || hasTables(draft) },
+  { name: 'destination', title: 'Destination', draw: drawDestinationStep },
+  { name: 'preview', title: 'Preview', draw: drawPreviewStep, isWide: true },
+  { name: 'start', title: 'Start', draw: drawStartStep },
+];
+const TEXT_STEP = { name: 'toml', draw: drawTextStep };
 
-const root = h('div.stack', { 'data-key': 'new' });
-const answer = h('div', { 'aria-live': 'polite' });
-let known = null; // the description of tasks and plugins
+let wizard = null;
 
-/** The view stays as it is while others are kept up to date. */
-export const newTask = async () => {
-  if (!known) {
-    const [plugins, { components }] = await Promise.all([get('/v1/plugins'), get('/openapi.json')]);
-    known = { plugins, shapes: components.schemas };
-    draw();
+/** Show the wizard. It is drawn only when the step changes, so that a refresh of the page never disturbs typing. */
+export async function newTask({ ref = '', mesh }) {
+  if (!hasRole('operator')) {
+    return [card(null, emptyState('tasks', 'You cannot create tasks', 'Ask an admin for a token with the role operator.'))];
   }
-  return [h('h1', null, 'New task'), root];
-};
+  if (!wizard || wizard.isFinished || wizard.user !== `${mesh.role}@${mesh.tenant}`) {
+    wizard = new Wizard(mesh, await get('/v1/plugins'));
+  }
+  if (!wizard.root.isConnected) await wizard.readConnections();
+  if (!wizard.root.isConnected || wizard.step.name !== ref) wizard.show(ref);
+  return [wizard.root];
+}
 
-const draw = () => {
-  patch(answer, []);
-  root.replaceChildren(form());
-};
+/** What the steps share. Each step is a function that takes the wizard and returns elements. */
+class Wizard {
+  draft = createDraft();
+  root = h('div.wizard', { 'data-key': 'new' });
+  step = STEPS[0];
+  isFinished = false;
+  #reached = 0; // the index of the last step whose predecessors are complete
+  #progress = h('ol.steps');
+  #toml = h('pre', { tabindex: 0, 'aria-label': 'The task as TOML' });
+  #tomlTimer = 0;
 
-const form = () => {
-  const { properties } = known.shapes.NewTask;
-  const rest = Object.fromEntries(Object.entries(properties).filter(([name]) => !TABLES.includes(name)));
-  const node = h('form', { onsubmit: (event) => send(event, () => collect(node)) },
-    card('Source', choice('source', 'collector')), card('Sink', choice('sink', 'sink')),
-    card('Task', fields({ properties: rest, required: ['name', 'schedule', 'mode'] }, '', known.shapes)),
-    buttons(), answer,
-    h('button.plain', { type: 'button', onclick: () => write(JSON.stringify(collect(node), null, 2)) }, 'Write it as text instead'));
-  return node;
-};
+  constructor(mesh, plugins) {
+    this.plugins = plugins;
+    this.ownTenant = mesh.tenant;
+    this.tenant = mesh.tenant ?? 'default';
+    this.user = `${mesh.role}@${mesh.tenant}`;
+  }
 
-const write = (text) => {
-  const area = h('textarea', { name: 'text', rows: 20, spellcheck: 'false', value: text });
-  patch(answer, []);
-  root.replaceChildren(h('form', { onsubmit: (event) => send(event, () => area.value) },
-    h('label', null, 'The task as TOML or JSON', area), buttons(), answer,
-    h('button.plain', { type: 'button', onclick: draw }, 'Begin a new form')));
-};
+  async readConnections() {
+    const [connections, secrets] = await Promise.all([get('/v1/connections', { tenant: this.tenant }), get('/v1/secrets')]);
+    this.connections = connections;
+    this.secrets = [...new Set(secrets.map(({ name }) => name))];
+  }
 
-const buttons = () => h('div.actions', null,
-  h('button', { name: 'check', value: 'check' }, 'Check'), h('button', { name: 'try' }, 'Try'), h('button.primary', { name: 'submit' }, 'Submit'));
+  get takenNames() {
+    return this.connections.map(({ name }) => name);
+  }
 
-const choice = (name, kind) => {
-  const plugins = known.plugins.filter((plugin) => plugin.kind === kind && !plugin.error);
-  const first = plugins.find((plugin) => plugin.name === 'csv') ?? plugins[0];
-  const options = h('div.stack');
-  const choose = (chosen) => {
-    const plugin = plugins.find((each) => each.name === chosen);
-    const { properties, ...shape } = plugin.options;
-    options.replaceChildren(h('p.quiet', null, plugin.description),
-      h('div.stack', null, fields({ ...shape, properties: { ...properties, ...(kind === 'sink' && storing(plugin)) } }, `/${name}`, shape.$defs ?? {})));
+  get #steps() {
+    return STEPS.filter(({ applies }) => applies?.(this.draft) ?? true);
+  }
+
+  /** Build the task as it stands. It has a name and a schedule once the last step was shown. */
+  buildTask() {
+    return buildTask(this.draft, { taken: this.takenNames, withRun: this.#reached === STEPS.length - 1 });
+  }
+
+  /** Draw the step of this name, or else the last one that the user has reached. */
+  show(name = this.step.name) {
+    const reachable = this.#steps.filter((step) => STEPS.indexOf(step) <= this.#reached);
+    this.step = [...reachable, TEXT_STEP].find((step) => step.name === name) ?? reachable.at(-1);
+    if (this.step.name !== name) history.replaceState(null, '', `#/new/${this.step.name}`);
+    const isText = this.step === TEXT_STEP;
+    const startOver = this.draft.source && h('button.plain', { onclick: () => this.#startOver() }, 'Start over');
+    this.root.replaceChildren(
+      pageTitle('New task', null, startOver, !isText && h('a.button', { href: '#/new/toml' }, 'Edit as TOML')),
+      isText ? '' : h('nav', { 'aria-label': 'Steps' }, this.#progress),
+      h('div.wizard-body', { 'data-wide': isText || this.step.isWide },
+        h('section.card', null, this.step.draw(this)),
+        !isText && h('aside.card.toml', null, h('h2', null, 'Task file'), this.#toml,
+          h('small.quiet', null, 'The same task as TOML, for version control or ', h('code', null, 'collect submit'), '.'))));
+    this.#showChanges();
+  }
+
+  #startOver() {
+    this.draft = createDraft();
+    this.#reached = 0;
+    this.show('connect');
+  }
+
+  /** Report a change of the draft that the following steps must check again. */
+  invalidate = () => {
+    this.#reached = Math.min(this.#reached, STEPS.indexOf(this.step));
+    this.update();
   };
-  choose(first.name);
-  return [h('label', null, 'Plugin', h('select', {
-    'data-pointer': `/${name}/plugin`, onchange: (event) => choose(event.target.value), value: first.name,
-  }, plugins.map((plugin) => h('option', { value: plugin.name }, plugin.name)))), options];
-};
 
-/** What a task says of any sink, beside the plugin's own options. */
-const storing = ({ modes }) => ({
-  mode: { enum: modes, description: 'How the records are stored.' },
-  ...(modes.includes('upsert') && { key: { type: ['string', 'array'], examples: ['id'], description: 'The fields that identify a record. A new one replaces the old one.' } }),
-});
+  /** Report a change of the draft. */
+  update = () => {
+    this.draft.text = null;
+    this.#showChanges();
+  };
 
-/** A field for each property: the required ones, or the first ones, then the others behind "More". */
-const fields = ({ properties = {}, required = [] }, pointer, shapes) => {
-  const names = Object.keys(properties);
-  const first = required.length ? required : names.slice(0, FIRST);
-  const rest = names.filter((name) => !first.includes(name));
-  const show = (some) => h('div.fields', null, some.map((name) => field(name, properties[name], `${pointer}/${name}`, shapes, required.includes(name) && pointer)));
-  return [show(first), rest.length > 0 && h('details', null, h('summary', null, 'More options'), show(rest))];
-};
-
-const field = (name, shape, pointer, shapes, required) => {
-  const parts = [shape, ...(shape.anyOf ?? [])];
-  const inner = parts.find((part) => part.$ref);
-  if (inner) {
-    const part = shapes[inner.$ref.split('/').pop()];
-    return h('details.table', null, h('summary', null, name), h('p.quiet', null, prose(part.description ?? '')), fields(part, pointer, shapes));
+  #showChanges() {
+    this.#progress.replaceChildren(...this.#steps.map((step) => this.#drawStepLink(step)));
+    clearTimeout(this.#tomlTimer);
+    this.#tomlTimer = setTimeout(() => this.#showToml(), TOML_DELAY_MS);
   }
-  const words = parts.flatMap((part) => part.enum ?? (part.type === 'boolean' ? [true, false] : []));
-  const common = { 'data-pointer': pointer, 'aria-required': Boolean(required) && 'true' };
-  const control = words.length && !parts.some((part) => part.type === 'string')
-    ? h('select', { ...common, 'data-json': true }, h('option', { value: '' }, shape.default === undefined ? '' : `default: ${shape.default}`),
-      words.map((word) => h('option', { value: JSON.stringify(word) }, String(word))))
-    : h('input', { ...common, placeholder: example(shape), 'data-types': types(parts).join(' ') });
-  return h('label', null, h('span', null, name, required && ' *'), control, shape.description && h('small.quiet', null, prose(shape.description)));
-};
 
-const types = (parts) => parts.flatMap((part) => (part.properties?.secret ? 'secret' : part.type ?? []));
-
-const example = ({ examples = [] }) => {
-  const [value] = examples;
-  return value === undefined ? '' : value?.secret ?? (typeof value === 'string' ? value : JSON.stringify(value));
-};
-
-/** What was typed, as the type that the node expects. */
-const valueOf = ({ value, dataset }) => {
-  const allowed = (dataset.types ?? 'string').split(' ');
-  if ('json' in dataset) return JSON.parse(value);
-  if (allowed.includes('secret') && !value.startsWith('{')) return { secret: value };
-  if (allowed.every((type) => type === 'string' || type === 'null')) return value;
-  try {
-    return JSON.parse(value);
-  } catch {
-    return allowed.includes('array') && !allowed.includes('string') ? value.split(',').map((part) => part.trim()) : value;
-  }
-};
-
-const collect = (node) => {
-  const task = {};
-  for (const control of node.querySelectorAll('[data-pointer]')) {
-    if (!control.value) continue;
-    const path = control.dataset.pointer.split('/').slice(1), last = path.pop();
-    const part = path.reduce((inner, name) => (inner[name] ??= {}), task);
-    part[last] = valueOf(control);
-  }
-  return task;
-};
-
-const send = async (event, read) => {
-  event.preventDefault();
-  const [path, show] = LOOKS[event.submitter?.name] ?? ['/v1/tasks'];
-  const pressable = event.target.querySelectorAll('.actions button');
-  for (const each of pressable) each.disabled = true;
-  patch(answer, [h('p.quiet', null, 'Waiting for the answer …')]);
-  for (const control of event.target.querySelectorAll('[aria-invalid]')) control.removeAttribute('aria-invalid');
-  try {
-    const task = read();
-    const told = await (typeof task === 'string' ? postText(path, task) : post(path, task));
-    if (show) patch(answer, [show(told)]);
-    else {
-      location.hash = Array.isArray(told) ? '#/tasks?sort=-created' : `#/tasks/${told.id}`; // a list: one for each sink
-      draw();
+  async #showToml() {
+    const timer = this.#tomlTimer;
+    let text = '# Choose a source to begin.';
+    try {
+      if (this.draft.source) text = (await formatTask(this.buildTask())).toml;
+    } catch (error) {
+      if (!(error instanceof Problem)) throw error;
+      text = `# ${error.message}`;
     }
-  } catch (error) {
-    if (!(error instanceof Problem)) throw error;
-    patch(answer, [refusal(error, event.target)]);
-  } finally {
-    for (const each of pressable) each.disabled = false;
+    if (timer !== this.#tomlTimer) return;
+    const drawLine = (line) => h('span', { class: /^[[#]/.test(line) && 'heading' }, `${line}\n`);
+    this.#toml.replaceChildren(...text.trimEnd().split('\n').map(drawLine));
   }
-  answer.scrollIntoView({ block: 'nearest' });
-};
 
-const DOES = {
-  create: 'The task is right. A submit creates it.', run: 'A task of this name is there with the same definition. A submit runs it again.',
-  nothing: 'This task is there already. A submit changes nothing.', refuse: 'Another task has this name. Choose another name.',
-};
+  #drawStepLink(step) {
+    const index = STEPS.indexOf(step);
+    const current = step === this.step && 'step';
+    return h('li', { 'data-done': index < this.#reached && !current, 'aria-current': current },
+      index <= this.#reached ? h('a', { href: `#/new/${step.name}` }, step.title) : h('span', null, step.title));
+  }
 
-const plan = ({ does, sinks, runs_at: at, ranges, warnings }) =>
-  h('div.notice', { class: does === 'refuse' ? 'notice bad' : 'notice good' }, h('strong', null, DOES[does]), h('ul', null,
-    ['create', 'run'].includes(does) && h('li', null, at ? ['It runs first ', when(at), '.'] : 'It runs at once.'),
-    sinks.map((sink) => h('li', null, 'It writes to ', h('code', null, sink))),
-    ranges?.map(([from, to]) => h('li', null, `It collects ${from} – ${to}`)),
-    warnings.map((warning) => h('li', null, prose(warning)))));
+  /** Go on to the step after `from`, unless the user has meanwhile gone elsewhere. */
+  advance(from = this.step) {
+    if (from !== this.step || !this.root.isConnected) return;
+    const next = this.#steps[this.#steps.indexOf(from) + 1];
+    this.#reached = Math.max(this.#reached, STEPS.indexOf(next));
+    history.pushState(null, '', `#/new/${next.name}`);
+    this.show(next.name);
+    this.root.querySelector('section h2').focus();
+    scrollTo(0, 0);
+  }
 
-const sample = ({ fields: kinds, columns, records, left_out: left, note }) => card('The first records',
-  h('div.sample', null, table(Object.entries(kinds).map(([name, kind]) => [[h('strong', null, name), h('p', null, kind),
-    Object.entries(columns).map(([sink, stored]) => h('p', null, `${sink}: ${stored[name]}`))]]),
-    records.map((record, key) => ({ key, cells: Object.keys(kinds).map((name) => record[name] ?? '–') })),
-    note || 'The source has no records for this task.')),
-  Object.entries(left).map(([reason, some]) => h('p.notice', null, `${number(some)} left out: ${reason}`)),
-  h('p.quiet', null, 'Nothing was written. ', records.length > 0 && note));
+  /** Draw the heading of a step. */
+  drawHeading(title, text, ...actions) {
+    return h('div.title', null,
+      h('div', null, h('h2', { tabindex: -1 }, title), text && h('p.quiet', null, text)),
+      h('div.actions', null, actions));
+  }
 
-const LOOKS = { check: ['/v1/tasks/plan', (plans) => plans.map(plan)], try: ['/v1/tasks/try', sample] };
-
-const mark = (control) => {
-  control?.setAttribute('aria-invalid', 'true');
-  for (let at = control?.closest('details'); at; at = at.parentElement.closest('details')) at.open = true;
-};
-
-const refusal = ({ message, errors }, node) => {
-  for (const { pointer } of errors) mark(node.querySelector(`[data-pointer^="${CSS.escape(pointer)}"]`));
-  return h('div.notice.bad', { role: 'alert' }, errors.length === 0 && message,
-    errors.length > 0 && h('ul', null, errors.map((error) =>
-      h('li', null, error.pointer && [h('code', null, error.pointer.slice(1).replaceAll('/', '.')), ': '], prose(error.message), error.remedy && ['. ', prose(error.remedy)]))));
-};
+  /** Draw a step with Back and a button that runs `check` and goes on. `settings`: see `drawSubmitForm`. */
+  drawForm(content, { check, ...settings }) {
+    const { step } = this;
+    const previous = step === TEXT_STEP ? STEPS[this.#reached] : this.#steps[this.#steps.indexOf(step) - 1];
+    const submit = async () => {
+      await check();
+      this.advance(step);
+    };
+    const before = h('a.button', { href: `#/new/${previous.name}` }, 'Back');
+    return drawSubmitForm(content, { label: 'Continue', before, submit, ...settings });
+  }
+}

@@ -1,0 +1,168 @@
+// What the user has chosen in the wizard, and the task that follows from it. Nothing here draws or sends anything.
+
+import { chooseName } from './connection-form.js';
+import { TypedSecret } from './secrets.js';
+
+const STREAM = '{stream}';
+const LAKES = ['delta', 'iceberg'];
+
+/** Create an empty draft. `source` and `sink` become endpoints; see `createEndpoint`. */
+export function createDraft() {
+  return {
+    source: null,
+    sink: null,
+    listing: null, // {connection, schema, schemas, tables}; each table has `isSelected` and its chosen `cursor`
+    columns: new Map(), // stream -> column -> type in the source, as the preview has found them
+    rules: new Map(), // stream -> column -> 'drop', or the kind of mask
+    previewed: null, // the stream that the preview shows
+    maskKey: new TypedSecret('mask_key', crypto.getRandomValues(new Uint32Array(8)).join('-')),
+    run: { kind: 'once', schedule: 'every 1h', time: '03:00', cron: '', isIncremental: true, cursor: '', key: '' },
+    name: '',
+    text: null, // the TOML, once the user edits it
+  };
+}
+
+/**
+ * Create the source or the sink of a draft for an entry of the gallery. It has a saved `connection`, or a `form` for
+ * a new one, or neither: then the `options` of the plugin have the address.
+ */
+export const createEndpoint = (entry) => ({ entry, connection: null, form: null, options: {} });
+
+/** Whether the source is a database whose tables can be listed. */
+export const hasTables = ({ source }) => Boolean(source?.entry.tableOption && (source.connection || source.form));
+
+/** List the tables that the user has picked. */
+export const listSelected = (draft) =>
+  (hasTables(draft) ? draft.listing?.tables.filter(({ isSelected }) => isSelected) ?? [] : []);
+
+/** Whether the source has no end, as a queue. */
+export const isEndless = ({ source }) => 'idle_timeout' in (source.entry.info.options.properties ?? {});
+
+/** Whether the source delivers several streams, each of which needs its own table or folder. */
+export function hasStreams(draft) {
+  const { entry, options } = draft.source;
+  if (hasTables(draft) || ['airbyte', 'singer'].includes(entry.plugin)) return true;
+  return Boolean(entry.tableOption) && !options[entry.tableOption] && !options.query;
+}
+
+/** Name the data after its connection, its file or its plugin. */
+function nameSource({ source: { connection, options, entry } }) {
+  const place = options.table ?? options.collection ?? options.queue ?? options.path ?? options.url ?? '';
+  const parts = String(place).split('?')[0].split('/').map((part) => /^[a-z][\w-]*/i.exec(part)?.[0]);
+  return parts.findLast(Boolean) ?? connection?.name ?? entry.plugin;
+}
+
+/** Propose a name for the task, such as "shop-to-parquet". */
+export function proposeName(draft) {
+  const destination = draft.sink && (draft.sink.connection?.name ?? draft.sink.entry.title);
+  const words = [nameSource(draft), destination].filter(Boolean).join('-to-');
+  return words.toLowerCase().replace(/[^a-z0-9]+/g, '-').slice(0, 58);
+}
+
+/** Propose the table or the folder of a destination. */
+export function proposeSinkOptions(draft, entry) {
+  const name = nameSource(draft);
+  if (entry.tableOption) {
+    const file = entry.engine && { path: `warehouse.${entry.engine}` };
+    return { ...file, [entry.tableOption]: hasStreams(draft) ? STREAM : name.replaceAll('-', '_') };
+  }
+  if (!entry.isLocal) return {};
+  const folder = `${LAKES.includes(entry.plugin) ? 'lake' : 'copies'}/${name}`;
+  return { path: hasStreams(draft) ? `${folder}/${STREAM}` : folder };
+}
+
+/** Keep the characters `*?[` in the name of a table from acting as wildcards. */
+const escapePattern = (name) => name.replace(/[*?[]/g, '[$&]');
+
+function buildEndpoint({ entry, connection, form, options }, taken) {
+  const name = connection?.name ?? (form && chooseName(form, taken));
+  const needsEngine = entry.engine && !String(options.path).endsWith(`.${entry.engine}`);
+  return { plugin: entry.plugin, ...(name && { connection: name }), ...(needsEngine && { engine: entry.engine }), ...options };
+}
+
+function buildTransform(draft, stream) {
+  const rules = [...draft.rules.get(stream) ?? []];
+  const dropped = rules.filter(([, rule]) => rule === 'drop').map(([column]) => column);
+  const masked = rules.filter(([, rule]) => rule !== 'drop');
+  return rules.length === 0 ? undefined : [{
+    plugin: 'fields',
+    ...(dropped.length > 0 && { drop: dropped }),
+    ...(masked.length > 0 && { mask: Object.fromEntries(masked) }),
+    ...(masked.some(([, rule]) => rule === 'hash') && { mask_key: draft.maskKey }),
+  }];
+}
+
+function setStream(task, name, settings) {
+  task.streams ??= {};
+  task.streams[escapePattern(name)] = { ...task.streams[escapePattern(name)], ...settings };
+}
+
+function addTables(task, draft, selected) {
+  const { schema, tables } = draft.listing;
+  const isAll = !draft.listing.hasOwnTables && tables.every(({ isSelected, skipped }) => isSelected || skipped);
+  if (schema) task.source.schema = schema;
+  if (isAll && selected.length === listSelected(draft).length) return;
+  if (task.source.plugin === draft.source.entry.changes) {
+    task.source.tables = selected.map(({ name }) => escapePattern(name));
+    return;
+  }
+  task.streams = { '*': { skip: true } };
+  for (const { name } of selected) setStream(task, name, { skip: false });
+}
+
+function addCursors(task, draft) {
+  const tables = listSelected(draft);
+  const field = hasTables(draft) ? tables.find(({ cursor }) => cursor)?.cursor : draft.run.cursor;
+  if (!field || !draft.source.entry.info.modes.includes('incremental')) return;
+  Object.assign(task, { mode: 'incremental', incremental: { field } });
+  if (!hasTables(draft) && draft.run.key) task.sink.key = [draft.run.key];
+  for (const { name, cursor } of tables) {
+    if (cursor !== field) setStream(task, name, cursor ? { cursor } : { mode: 'replace' });
+  }
+}
+
+function addSchedule(task, { schedule, time, cron }) {
+  const [hour, minute] = time.split(':').map(Number);
+  task.schedule = { daily: `${minute ?? 0} ${hour} * * *`, cron: cron.trim() }[schedule] ?? schedule;
+  if (!task.schedule.startsWith('every')) task.timezone = Intl.DateTimeFormat().resolvedOptions().timeZone;
+}
+
+function followChanges(task, draft) {
+  task.mode = 'incremental';
+  task.source.idle_timeout = 'never';
+  if (!hasTables(draft)) return;
+  task.source.plugin = draft.source.entry.changes;
+  if (mirrorsDeletes(draft)) task.sink.on_delete ??= 'delete';
+}
+
+/** Whether the destination can hold a mirror. Others get a history of the changes. */
+export const mirrorsDeletes = ({ sink }) =>
+  'on_delete' in (sink.entry.info.options.properties ?? {}) && sink.options.mode !== 'append';
+
+/**
+ * Build the task, as far as it is known.
+ * @param {object} draft
+ * @param {object} [settings]
+ * @param {string[]} [settings.taken] The names of the saved connections.
+ * @param {boolean} [settings.withRun] Whether to include the name, and when and how the task runs.
+ * @param {string} [settings.only] Read only this table.
+ */
+export function buildTask(draft, { taken = [], withRun = false, only } = {}) {
+  if (!draft.source) return {};
+  const task = { ...(withRun && { name: draft.name }), source: buildEndpoint(draft.source, taken) };
+  const kind = withRun ? draft.run.kind : 'once';
+  const selected = listSelected(draft).filter(({ name }) => only === undefined || name === only);
+  if (draft.sink) task.sink = buildEndpoint(draft.sink, taken);
+  if (!draft.source.entry.info.modes.includes('full')) task.mode = 'incremental';
+  if (kind === 'continuous') followChanges(task, draft);
+  if (hasTables(draft) && draft.listing) addTables(task, draft, selected);
+  if (kind === 'schedule') addSchedule(task, draft.run);
+  if (kind === 'schedule' && draft.run.isIncremental) addCursors(task, draft);
+  for (const stream of draft.rules.keys()) {
+    const transform = buildTransform(draft, stream);
+    if (!transform || (hasTables(draft) && !selected.some(({ name }) => name === stream))) continue;
+    if (stream) setStream(task, stream, { transform });
+    else task.transform = transform;
+  }
+  return task;
+}

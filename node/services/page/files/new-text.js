@@ -1,0 +1,62 @@
+// The alternative to the wizard's steps: write or paste a task file.
+
+import { Problem, post } from './api.js';
+import { h } from './dom.js';
+import { drawField, drawProblem, formatTask } from './form.js';
+import { tryTask } from './new-preview.js';
+import { startTask } from './new-start.js';
+import { storeSecrets } from './secrets.js';
+import { capitalize, prose, table, when } from './show.js';
+
+const EXAMPLE = 'name = "sales"\n\n[source]\nplugin = "csv"\npath = "sales.csv"\n\n[sink]\nplugin = "parquet"\npath = "lake/sales"';
+
+/** Draw an editor that begins with the task of the wizard. */
+export function drawTextStep(wizard) {
+  const { draft } = wizard;
+  const oninput = () => {
+    draft.text = area.value;
+  };
+  const area = h('textarea', { rows: 20, required: true, spellcheck: 'false', placeholder: EXAMPLE, oninput });
+  const result = h('div.stack', { 'aria-live': 'polite' });
+  const readTask = async () => {
+    await storeSecrets(wizard.buildTask(), wizard.ownTenant);
+    return (await formatTask(area.value)).task;
+  };
+  const show = async (draw) => {
+    try {
+      result.replaceChildren(h('div.stack', null, await draw()));
+    } catch (error) {
+      if (!(error instanceof Problem)) throw error;
+      result.replaceChildren(drawProblem(error));
+    }
+  };
+  const preview = async () => {
+    const task = await readTask();
+    result.replaceChildren(h('p.waiting', null, 'Reading the first rows…'));
+    return [(await post('/v1/tasks/plan', task)).map(drawPlan), drawSample(await tryTask(task))];
+  };
+  const fillIn = async () => {
+    area.value = draft.text ?? (draft.source ? (await formatTask(wizard.buildTask())).toml : '');
+  };
+  show(fillIn);
+  const field = drawField('Task file', area, 'TOML or JSON. The steps of the wizard do not take over what you change here.');
+  const extra = h('button', { type: 'button', onclick: () => show(preview) }, 'Check and preview');
+  const submit = async () => startTask(wizard, await readTask());
+  return wizard.drawForm([field, result], { label: 'Start the task', extra, submit });
+}
+
+function drawPlan({ does, sinks, runs_at: firstRun, warnings }) {
+  if (does !== 'create') return h('p.notice.bad', null, 'There is already a task of this name. Choose another name.');
+  return h('div.notice.good', null, h('strong', null, 'The task is valid.'), h('ul', null,
+    h('li', null, firstRun ? ['It first runs ', when(firstRun), '.'] : 'It runs at once.'),
+    sinks.map((sink) => h('li', null, 'It writes to ', h('code', null, sink))),
+    warnings.map((warning) => h('li', null, prose(capitalize(warning))))));
+}
+
+function drawSample({ fields, columns, records, note }) {
+  const types = Object.values(columns)[0] ?? fields;
+  const names = Object.keys(fields);
+  const heads = names.map((name) => [[h('strong', null, name), h('p', null, types[name])]]);
+  const rows = records.map((record, key) => ({ key, cells: names.map((name) => record[name] ?? '–') }));
+  return h('div.sample', null, table(heads, rows, note || 'The source has no rows for this task.'));
+}
