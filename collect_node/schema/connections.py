@@ -130,7 +130,7 @@ class ConnectionStream(msgspec.Struct, kw_only=True):
     """A table, a collection or a file. `records` is an estimate, or null if the system has none.
 
     - `cursor`: the column that seems to hold the time of the last change, or null. `cursors`: all that could be one.
-    - `skipped`: why a task for the whole database leaves it out, or "".
+    - `skipped`: why a task for the whole database cannot copy it, or "".
     """
 
     name: str

@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 PROBE_TIMEOUT = 15.0
 """Seconds. The answer must come before a client gives up."""
-DETAILS_TIMEOUT = 2.0
+CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
 TEST, LIST = "test-connection", "list-streams"
 """The `shard` in the key of a job of the kind "try" that probes a connection."""
 MAX_CURSORS = 12
-MAX_COUNTED_TABLES = 100
-"""Tables without statistics whose rows are counted."""
+MAX_COUNTED_ROWS = 1_000_000
+COUNT_TIMEOUT = 4.0
 _CHANGE_TIME = re.compile(
     r"(last|date|time|row|system)*(updated?|modified|changed|modstamp|mtime)(at|on|date|time|timestamp|ts|utc)*"
 )
@@ -75,7 +75,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
         table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
         spec = replace(plugins.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
-            async with asyncio.timeout(DETAILS_TIMEOUT), contextlib.AsyncExitStack() as stack:
+            async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
                 source = await plugins.derive_plugins(
                     replace(plugins.job, spec=msgspec.json.encode(spec))
                 ).create_source()
@@ -100,7 +100,7 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
         elif in_detail and plugin == "mongodb" and found.streams:
             collections = set(await source.list_streams())
             for stream in found.streams:
-                stream.skipped = "" if stream.name in collections else "a view"
+                stream.skipped = "" if stream.name in collections else "it is a view"
     return found
 
 
@@ -115,12 +115,16 @@ def _describe_stream(stream: Stream) -> ConnectionStream:
 
 
 async def _add_sql_details(found: ConnectionTest, source: "SqlSource") -> None:
-    """Add the other schemas, and the rows of new tables, for which the database has no estimate yet."""
+    """Add the other schemas. As time allows, find the tables that may not be read, and count those without estimate."""
     found.schemas = await source.list_other_schemas()
-    with contextlib.suppress(CollectError, TimeoutError):
-        async with asyncio.timeout(DETAILS_TIMEOUT):
-            for stream in [stream for stream in found.streams if not stream.records][:MAX_COUNTED_TABLES]:
-                stream.records = await source.count_small_table(stream.name)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(COUNT_TIMEOUT):
+            for stream in found.streams:
+                try:
+                    count = await source.count_small_table(stream.name, 0 if stream.records else MAX_COUNTED_ROWS)
+                    stream.records = stream.records or count
+                except CollectError as error:
+                    stream.skipped = "the user may not read it" * (error.code == "permission")
 
 
 async def _request_base_url(context: PluginContext) -> str:

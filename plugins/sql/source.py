@@ -155,7 +155,7 @@ class SqlSource(Source[SqlSourceOptions]):
     async def list_other_schemas(self) -> list[str]:
         return await (await self._ensure_connected()).list_other_schemas(self.options.schema or "")
 
-    async def count_small_table(self, name: str, limit: int = 1_000_000) -> int | None:
+    async def count_small_table(self, name: str, limit: int) -> int | None:
         """Count the rows of a table. None: it has `limit` rows or more."""
         db = await self._ensure_connected()
         rows = f"SELECT 1 AS one FROM {db.quote_table(self.options.schema, name)} LIMIT {limit}"  # noqa: S608 -- quoted

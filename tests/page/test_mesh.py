@@ -32,7 +32,7 @@ VIEWS = {
     "task": ("tasks/orders", "is expected to read"),
     "range": ("tasks/invoices", "have 2 gaps"),
     "nodes": ("nodes", "Drain"),
-    "new": ("new", "Write it as text instead"),
+    "new": ("new", "Where is the data?"),
 }
 """Name -> its address, and a text that it must show."""
 

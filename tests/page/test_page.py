@@ -146,28 +146,32 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: 
 async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: BrowserTab) -> None:
     """By the form, where a refusal leads to the field; then as text."""
     await tab.visit("#/new")
-    await tab.wait_for_text("Write it as text instead")
+    await tab.page.get_by_role("button", name="CSV").click()
     await tab.fill("/source/path", "good.csv")
-    await tab.fill("/name", "by-form")
-    await tab.click("Submit")
-    await tab.wait_for_text("sink.path: is missing")
+    await tab.click("Test and continue")
+    await tab.page.get_by_role("button", name="CSV").click()
+    await tab.fill("/sink/path", "../by-form")
+    await tab.click("Test and continue")
+    await tab.wait_for_text("Destination › Path")  # noqa: RUF001 -- as the page writes it
     assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/sink/path"
     tab.complaints.clear()  # the browser notes the refusal
     await tab.fill("/sink/path", "out/by-form")
-    await tab.click("Try")
-    await tab.wait_for_text("1\ta\n2\tb")
-    await tab.click("Check")
-    await tab.wait_for_text("A submit creates it")
-    await tab.wait_for_text(f"It writes to csv {node.root}/out/by-form")
-    await tab.click("Submit")
-    await tab.wait_for_text("Last run")
+    await tab.click("Test and continue")
+    await tab.wait_for_text("1\t1\ta\n2\t2\tb")
+    await tab.wait_for_text(f"Destination: csv {node.root}/out/by-form")
+    await tab.click("Continue")
+    await tab.fill("/name", "by-form")
+    await tab.click("Start the task")
+    await tab.page.wait_for_url("**/#/tasks/*")
     await tab.visit("#/new")
-    await tab.wait_for_text("Write it as text instead")
-    await tab.click("Write it as text instead")
+    await tab.click("Edit as TOML")
     text = 'name = "by-text"\nsource = {plugin = "csv", path = "good.csv"}\nsink = {plugin = "csv", path = "out/t"}'
     await tab.page.fill("textarea", text)
-    await tab.click("Submit")
-    await tab.wait_for_text("Last run")
+    await tab.click("Check and preview")
+    await tab.wait_for_text("The task is valid")
+    await tab.wait_for_text("1\ta\n2\tb")
+    await tab.click("Start the task")
+    await tab.page.wait_for_url("**/#/tasks/*")
     async with AsyncClient([node.url]) as client:
         tasks = [await wait_for_task(client, name) for name in ("by-form", "by-text")]
     assert [task.run and task.run.records.written for task in tasks] == [2, 2]

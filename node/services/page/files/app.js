@@ -4,6 +4,7 @@ import { attempt, onChange } from './act.js';
 import { alerts } from './alerts.js';
 import { Problem, get } from './api.js';
 import { deadLetters } from './dead-letters.js';
+import { connections } from './connections.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
@@ -22,6 +23,7 @@ const VIEWS = {
   '': overview,
   alerts,
   'dead-letters': deadLetters,
+  connections,
 
   mesh: nodes,
 

@@ -60,14 +60,14 @@ export const CONNECTION_KINDS = {
   },
 };
 
-const STORES = ['s3', 'gcs', 'azure', 'sftp'];
+const PLACES = ['s3', 'gcs', 'azure', 'sftp', 'http'];
 
 /** `changes`: the plugin that follows its log. `tableOption`: the option that names one table. */
 const describeDatabase = (kind, plugin, text, more) =>
   ({ ...CONNECTION_KINDS[kind], group: 'Databases', plugin, text, kinds: [kind], tableOption: 'table', ...more });
 
 const describeFile = (plugin, title, logo, text, first = []) =>
-  ({ group: 'Files and lakes', plugin, title, logo, text, kinds: STORES, isLocal: true, first });
+  ({ group: 'Files and lakes', plugin, title, logo, text, kinds: PLACES, isLocal: true, first });
 
 const describeService = (plugin, title, logo, text, kind, first) =>
   ({ group: 'APIs and queues', plugin, title, logo, text, kinds: kind ? [kind] : [], first });
@@ -84,7 +84,7 @@ const SOURCES = [
   describeDatabase('clickhouse', 'clickhouse', 'Tables and views'),
   describeDatabase('duckdb', 'sql', 'Tables of a database file'),
   describeDatabase('sqlite', 'sql', 'Tables of a database file'),
-  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more, through SQLAlchemy'),
+  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more'),
   describeFile('csv', 'CSV', 'grid teal', 'Plain or compressed, with detected types'),
   describeFile('parquet', 'Parquet', 'columns blue', 'Files or partitioned folders'),
   describeFile('excel', 'Excel', 'grid green', 'Sheets of Excel and LibreOffice workbooks', ['sheet']),
@@ -116,7 +116,7 @@ const DESTINATIONS = [
   describeDatabase('mongodb', 'mongodb', 'A collection for each table', { tableOption: 'collection' }),
   describeDatabase('clickhouse', 'clickhouse', 'Creates the tables, and keeps their types'),
   describeDatabase('sqlite', 'sql', 'A small database file', { ...IN_A_FILE, engine: 'sqlite' }),
-  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more, through SQLAlchemy'),
+  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more'),
   describeFile('parquet', 'Parquet', 'columns blue', 'Typed files in a folder or a bucket'),
   describeFile('delta', 'Delta Lake', 'delta teal', 'Lake tables with upserts and deletes'),
   describeFile('iceberg', 'Iceberg', 'iceberg blue', 'Lake tables with upserts and deletes'),

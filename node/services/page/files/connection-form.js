@@ -8,6 +8,7 @@ import { decodeText, revealSecrets, splitPassword } from './secrets.js';
 import { prose } from './show.js';
 
 const SERVER_URL = /^([\w+.-]+):\/\/(?:([^@/]*)@)?([^/?]*)(?:\/([^?]*))?(?:\?(.*))?$/;
+const NAME_RULE = { pattern: '\\w[\\w\\-]{0,62}', title: 'Letters, digits, _ and -' };
 const describeText = (description, example) => ({ type: 'string', description, examples: example && [example] });
 const describeSecret = (description) => ({ type: 'object', properties: { secret: {} }, description });
 
@@ -40,7 +41,7 @@ const TRANSPORT = {
 /** The ways to sign in to an HTTP API: their fields, and the options of the connection that they make. */
 const SIGN_INS = {
   bearer: { title: 'Bearer token', fields: { token: describeSecret('') } },
-  basic: { title: 'User and password', fields: { user: describeText(''), password: describeSecret('') } },
+  basic: { title: 'User and password', fields: { user: describeText(''), password: describeSecret('It may be empty.') } },
   headers: { title: 'API key in a header', fields: { name: describeText('', 'X-Api-Key'), key: describeSecret('') } },
   params: { title: 'API key in the URL', fields: { name: describeText('', 'api_key'), key: describeSecret('') } },
   oauth2: {
@@ -126,8 +127,7 @@ export function drawConnectionFields(form, { plugins, taken, onchange = () => {}
   };
   container.append(...[
     kind.port ? drawServerFields(form, drawInput) : drawAddressFields(form, drawInput, plugins),
-    !form.existing && h('div.fields', null, drawInput('name', 'Connection name', { pattern: '\\w[\\w\\-]{0,62}' },
-      'Tasks refer to the connection by this name. Letters, digits, _ and -.')),
+    !form.existing && h('div.fields', null, drawInput('name', 'Connection name', NAME_RULE, 'Other tasks can use it by this name.')),
     !kind.isFile && !kind.store && h('details.more', null,
       h('summary', null, 'SSH tunnel and TLS files'), drawFields(TRANSPORT, form.transport)),
   ].flat().filter(Boolean));
@@ -147,7 +147,7 @@ function drawServerFields(form, drawInput) {
   return [
     drawInput('url', 'URL', { placeholder, 'data-pointer': '/url' }, 'Paste a URL, or fill in the fields below.'),
     h('div.server-fields', null,
-      drawInput('host', 'Host', { required: true }, 'As the nodes reach it.'),
+      drawInput('host', 'Host', { required: true }, 'As the nodes reach it: `localhost` is their own machine.'),
       drawInput('port', 'Port', { placeholder: port, inputmode: 'numeric', pattern: '\\d*' }),
       drawInput('database', path ?? 'Database', { required: !path }),
       drawInput('user', 'User'),
@@ -190,11 +190,12 @@ function buildOptions({ kind, store, signInKind, signIn, existing }) {
   const [storeOption] = CONNECTION_KINDS[kind].store ?? [];
   if (storeOption) return { [storeOption]: revealSecrets(store) };
   if (!signInKind) return {};
-  const given = revealSecrets(signIn);
-  if (given.name) return { ...(existing && { auth: null }), [signInKind]: { [given.name]: given.key } };
-  if (!existing) return { auth: { type: signInKind, ...given } };
-  const earlier = Object.values(SIGN_INS).flatMap(({ fields }) => Object.keys(fields).map((name) => [name, null]));
-  return { auth: { ...Object.fromEntries(earlier), type: signInKind, ...given }, headers: { Authorization: null } };
+  const { name, key, token, user, password, ...client } = revealSecrets(signIn);
+  const earlier = existing && { auth: null, headers: { Authorization: null } };
+  if (signInKind === 'oauth2') return { ...earlier, auth: { type: signInKind, ...client } };
+  if (name) return { ...earlier, [signInKind]: { ...earlier?.[signInKind], [name]: key } };
+  const login = () => btoa(String.fromCharCode(...new TextEncoder().encode(`${user}:${password ?? ''}`)));
+  return { ...earlier, headers: { Authorization: token ? `Bearer ${token}` : `Basic ${login()}` } };
 }
 
 /** Return the address of a connection in the API. `part`: such as '/test'. */

@@ -7,7 +7,7 @@ import { hasPassword, openEditor, openNewConnection, openPasswordChange } from '
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
-import { capitalize, card, count, emptyState, facts, pageTitle, state, table, when } from './show.js';
+import { badge, capitalize, card, count, emptyState, facts, pageTitle, state, table, when } from './show.js';
 
 const USAGE_MAX_AGE_MS = 6000; // finding the tasks asks every node, so it is not repeated with each refresh
 const LISTED_TASKS = 200;
@@ -18,8 +18,10 @@ let usage = { address: '', readAt: 0, tasks: new Map() };
 
 const identify = ({ name, tenant }) => `${name}@${tenant}`;
 const getKind = ({ url }) => CONNECTION_KINDS[findKind(url)];
-const hasFailed = (task) => task.state === 'failed' || task.last_run?.state === 'failed';
+const hasFailed = (task) => task.state === 'failed' || task.last_run === 'failed';
 const linkTask = (task) => h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
+
+const describeCause = ({ message }) => capitalize(message.replace(/^connection \S+: (\S+: )?/, ''));
 
 function linkConnection({ name, tenant }, mesh) {
   return `#/connections/${name}${tenant === (mesh.tenant ?? 'default') ? '' : `?tenant=${tenant}`}`;
@@ -91,10 +93,10 @@ function drawList(all, mesh) {
     const text = `A connection keeps an address and its password in one place. ${next}`;
     return [pageTitle('Connections', description), card(null, emptyState('connections', 'No connections yet', text, addButton))];
   }
-  const columns = [['Connection'], ['Address', 'wide'], ['Used by'], ['Test']];
+  const columns = [['Connection'], ['Used by'], ['Test']];
   return [
     pageTitle('Connections', description, button('Test all', testAll, { role: 'operator' }), addButton),
-    card(null, table(columns, all.map((connection) => drawRow(connection, mesh)))),
+    h('section.card.connections', null, table(columns, all.map((connection) => drawRow(connection, mesh)))),
   ];
 }
 
@@ -107,8 +109,8 @@ function drawRow(connection, mesh) {
   const cells = [
     h('div.named', null, drawLogo(kind), h('span', null,
       h('a.name', { href: linkConnection(connection, mesh) }, connection.name),
-      h('small', null, kind.title, isForeign && ` · tenant ${connection.tenant}`))),
-    h('span.address', null, connection.url),
+      isForeign && [' ', badge(`tenant ${connection.tenant}`)],
+      h('small', null, connection.url))),
     h('div.actions', null,
       tasks.length === 0 && h('span.quiet', null, 'No tasks'),
       tasks.slice(0, TASKS_IN_A_ROW).map(linkTask),
@@ -119,7 +121,7 @@ function drawRow(connection, mesh) {
         button('Test', () => runTest(connection), { kind: 'small', role: 'operator' }),
         test && (test.problem ? state('failed', 'Fails') : state('good', 'Works')),
         test?.problem && drawRepair(connection, mesh, 'small')),
-      test?.problem && h('p.reason', { title: test.problem.message }, test.problem.message),
+      test?.problem && h('p.reason', { title: test.problem.message }, describeCause(test.problem)),
     ],
   ];
   return { key: identify(connection), cells };
@@ -184,15 +186,13 @@ function drawTasks(connection, tasks) {
     source.connection === connection.name && 'Source',
     sink.some((each) => each.connection === connection.name) && 'Destination',
   ].filter(Boolean).join(', ');
-  return table([['Task'], ['Used as'], ['State']], tasks.map((task) => ({
+  return table([['Task'], ['Used as'], ['State'], ['Last error', 'wide']], tasks.map((task) => ({
     key: task.id ?? task.name,
     cells: [
       linkTask(task),
       task.spec ? describeUse(task.spec) : '–',
-      [
-        state(hasFailed(task) ? 'failed' : task.state ?? 'active'),
-        hasFailed(task) && h('p.reason', null, task.error ?? task.last_run?.error),
-      ],
+      state(hasFailed(task) ? 'failed' : task.state ?? 'active'),
+      hasFailed(task) ? h('p.reason', null, task.last_error) : '–',
     ],
   })));
 }

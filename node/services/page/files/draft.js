@@ -98,10 +98,9 @@ function setStream(task, name, settings) {
 }
 
 function addTables(task, draft, selected) {
-  const { schema, tables } = draft.listing;
-  const isAll = !draft.listing.hasOwnTables && tables.every(({ isSelected, skipped }) => isSelected || skipped);
+  const { schema, tables, hasOwnTables } = draft.listing;
   if (schema) task.source.schema = schema;
-  if (isAll && selected.length === listSelected(draft).length) return;
+  if (!hasOwnTables && selected.length === tables.length) return;
   if (task.source.plugin === draft.source.entry.changes) {
     task.source.tables = selected.map(({ name }) => escapePattern(name));
     return;
@@ -132,6 +131,7 @@ function followChanges(task, draft) {
   task.source.idle_timeout = 'never';
   if (!hasTables(draft)) return;
   task.source.plugin = draft.source.entry.changes;
+  if (draft.run.publication) task.source.publication = draft.run.publication;
   if (mirrorsDeletes(draft)) task.sink.on_delete ??= 'delete';
 }
 

@@ -26,6 +26,7 @@ const LABELS = {
   on_delete: 'Deleted rows',
   params: 'Query parameters',
   quotechar: 'Quote character',
+  sink: 'Destination',
   tls: 'Encryption (TLS)',
 };
 
@@ -193,7 +194,7 @@ function drawText(option) {
   const commit = () => {
     const { url, password } = splitPassword(input.value);
     const hasPlace = takesSecret(schema) || takesSecret(option.siblings.password ?? {});
-    input.setCustomValidity(password && !hasPlace ? 'Remove the password: this option cannot keep it secret.' : '');
+    input.setCustomValidity(password && !hasPlace ? 'Remove the password from this URL, and use a connection.' : '');
     if (password && hasPlace) hidePassword(option, input, url, password);
     else setValue(option, parseText(url, schema));
   };
@@ -322,8 +323,9 @@ export function markProblems(form, problem) {
 
 /** Draw a refusal of the API: each error with the label of its field and its remedy. */
 export function drawProblem({ message, errors = [] }, title) {
+  const describePlace = (pointer) => pointer.split('/').filter(Boolean).map(formatLabel).join(' › ');
   const drawError = ({ pointer, message: text, remedy, allowed }) => h('li', null,
-    pointer && h('strong', null, `${pointer.split('/').filter(Boolean).map(formatLabel).join(' › ')}: `),
+    pointer && h('strong', null, `${describePlace(pointer)}: `),
     prose(text),
     remedy && ['. ', prose(capitalize(remedy))],
     !remedy && allowed && ['. Allowed: ', [allowed].flat().map(formatValue).join(', ')]);
@@ -359,6 +361,10 @@ export function drawSubmitForm(content, { label, before, extra, submit, drawRefu
       button.ariaDisabled = null;
     }
   };
-  const form = h('form', { onsubmit }, content, refusal, h('div.actions.form-buttons', null, before, extra, button));
+  const form = h('form', { onsubmit },
+    h('input', { hidden: true, autocomplete: 'username' }), // browsers warn of a password field without it
+    content,
+    refusal,
+    h('div.actions.form-buttons', null, before, extra, button));
   return form;
 }

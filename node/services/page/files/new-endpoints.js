@@ -12,7 +12,7 @@ import { drawField, drawFields, drawSelect } from './form.js';
 import { readTables } from './new-tables.js';
 import { hasRole } from './role.js';
 import { storeSecrets } from './secrets.js';
-import { emptyState } from './show.js';
+import { capitalize, emptyState } from './show.js';
 
 const STORE_OPTIONS = ['s3', 'azure', 'gcs', 'sftp'];
 const CONNECTION_OPTIONS = ['password', 'tls', 'auth', 'engine', ...STORE_OPTIONS];
@@ -79,7 +79,7 @@ async function connect(wizard, endpoint) {
     endpoint.form = null;
     wizard.connections.push(endpoint.connection);
     endpoint.redraw();
-  } else if (endpoint.connection && !endpoint.entry.kinds.includes('http')) {
+  } else if (endpoint.connection && findKind(endpoint.connection.url) !== 'http') {
     await testConnection(endpoint.connection);
   }
   await storeSecrets(endpoint.options, wizard.ownTenant);
@@ -114,7 +114,7 @@ function drawGallery(wizard, role, title, choose) {
 }
 
 function describeForSearch({ title, text, entry }) {
-  return [title, text, entry.plugin, ...entry.kinds.map((kind) => CONNECTION_KINDS[kind].title)].join(' ').toLowerCase();
+  return [title, text, entry.plugin, ...entry.kinds, ...entry.kinds.map((kind) => CONNECTION_KINDS[kind].title)].join(' ').toLowerCase();
 }
 
 function drawEndpointForm(wizard, role, check, changeButton) {
@@ -126,7 +126,7 @@ function drawEndpointForm(wizard, role, check, changeButton) {
     endpoint.form && drawConnectionFields(endpoint.form, {
       plugins: wizard.plugins, taken: wizard.takenNames, onchange: wizard.invalidate,
     }),
-    !(role === 'source' && hasTables(wizard.draft)) && drawOptions(wizard, role),
+    !(role === 'source' && hasTables(wizard.draft)) && h('div.options', null, drawOptions(wizard, role)),
   ].filter(Boolean));
   endpoint.redraw();
   const heading = h('div.title', null,
@@ -140,7 +140,7 @@ function drawEndpointForm(wizard, role, check, changeButton) {
 function drawConnectionChoice(wizard, endpoint) {
   const { entry } = endpoint;
   const { properties } = entry.info.options;
-  const kinds = entry.kinds.filter((kind) => !STORE_OPTIONS.includes(kind) || kind in properties);
+  const kinds = entry.kinds.filter((kind) => !entry.isLocal || (kind === 'http' ? 'headers' : kind) in properties);
   const saved = wizard.connections.filter(({ url }) => kinds.includes(findKind(url)));
   const choices = [
     ...(entry.isLocal ? [['none', 'A folder on the nodes']] : []),
@@ -180,6 +180,7 @@ function drawOptions(wizard, role) {
   for (const name of hidden) delete options[name];
   if (entry.isLocal) properties.path = describePath(entry, role, isConnected);
   if (entry.engine) required.push('path');
+  if (role === 'sink' && entry.tableOption) properties[entry.tableOption] = describeTable(entry.tableOption);
   if (isConnected && entry.plugin === 'http') properties.url = RELATIVE_URL;
   const address = isConnected || entry.isLocal ? [] : ['url', 'password', entry.tableOption];
   const first = entry.first || entry.kinds.length ? [...address, ...entry.first ?? []] : undefined;
@@ -200,6 +201,11 @@ function listHiddenOptions(entry, isConnected) {
   if (entry.isLocal) return STORE_OPTIONS;
   if (!isConnected) return [];
   return entry.plugin === 'http' ? CONNECTION_OPTIONS : ['url', 'path', ...CONNECTION_OPTIONS];
+}
+
+function describeTable(noun) {
+  const description = `\`{stream}\` stands for the name in the source. A missing ${noun} is created.`;
+  return { type: 'string', title: capitalize(`${noun} name`), description };
 }
 
 function describePath({ engine, plugin, info }, role, isConnected) {

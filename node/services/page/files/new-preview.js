@@ -124,7 +124,7 @@ class Preview {
         'Without its key as it is, rows of this table cannot be updated in the destination. Each run copies it in full.'),
       Object.entries(sample.left_out).map(([reason, rows]) => h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`)),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
-      sample.sinks.map((sink) => h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
+      !draft.sink.connection && sample.sinks.map((sink) => h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
     ];
   }
 

@@ -9,7 +9,7 @@ import { drawField, drawProblem, drawSelect } from './form.js';
 import { icon } from './icons.js';
 import { tryTask } from './new-preview.js';
 import { storeSecrets } from './secrets.js';
-import { capitalize, count, prose } from './show.js';
+import { count, prose } from './show.js';
 
 const SCHEDULES = [
   ['every 1m', 'Every minute'],
@@ -20,7 +20,7 @@ const SCHEDULES = [
   ['daily', 'Every day'],
   ['cron', 'Cron expression'],
 ];
-const STATEMENT = /^(ALTER|CREATE|GRANT|SET|SELECT|CALL) |^(rs|db)\./;
+const STATEMENT = /`((?:(?:ALTER|CREATE|GRANT|SET|SELECT|CALL) |rs\.|db\.)[^`]*)`/;
 const NAMED_TABLES = 8;
 
 /** Draw the choice of how the task runs, its name, and the button that starts it. */
@@ -99,7 +99,7 @@ function drawName(wizard) {
 }
 
 async function findFreeName(stem, tenant) {
-  const { items } = await get('/v1/tasks', { name: stem, tenant });
+  const { items } = await get('/v1/tasks', { name: `${stem}*`, tenant });
   const taken = items.map(({ name }) => name);
   let name = stem;
   for (let number = 2; taken.includes(name); number += 1) name = `${stem}-${number}`;
@@ -167,38 +167,65 @@ function describeRuns(draft, task) {
 }
 
 function drawContinuous(wizard) {
-  if (!hasTables(wizard.draft)) return [h('p.notice.info', null, 'The task reads new records until you pause it.')];
+  const { draft } = wizard;
+  if (!hasTables(draft)) return [h('p.notice.info', null, 'The task reads new records until you pause it.')];
   const result = h('div.stack', { 'aria-live': 'polite' });
   const check = async () => {
     result.replaceChildren(h('p.waiting', null, 'Checking the settings of the server…'));
-    try {
-      const { warnings } = await tryTask(wizard.buildTask());
-      const ready = h('p.notice.good', null, 'The server is ready for change data capture.');
-      result.replaceChildren(ready, ...warnings.map((text) => h('div.notice.remedies', null, drawRemedies(text))));
-    } catch (error) {
-      if (!(error instanceof Problem)) throw error;
-      const again = h('div.actions', null, h('button', { type: 'button', onclick: check }, 'Check again'));
-      result.replaceChildren(drawServerProblem(error), again);
-    }
+    result.replaceChildren(h('div.stack', null, await checkServer(wizard, check), drawPublication(wizard)));
   };
   check();
-  const effect = mirrorsDeletes(wizard.draft)
+  const effect = mirrorsDeletes(draft)
     ? 'The destination becomes a mirror: all rows are loaded, and then every insert, update and delete is applied.'
     : 'The destination gets a history: all rows, and then a record for every insert, update and delete.';
   return [h('p.quiet', null, effect), result];
 }
 
-function drawServerProblem(problem) {
-  if (problem.errors.length) return drawProblem(problem);
-  return h('div.notice.bad.remedies', { role: 'alert' },
-    h('strong', null, 'The server is not ready for change data capture.'), drawRemedies(problem.message));
+/** Try to follow the changes, and draw what the server lacks for that. */
+async function checkServer(wizard, checkAgain) {
+  try {
+    const { warnings } = await tryTask(wizard.buildTask());
+    return [
+      h('p.notice.good', null, 'The server is ready for change data capture.'),
+      warnings.map((warning) => h('div.notice.remedies', null, drawRemedy(warning))),
+    ];
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    const publication = /set publication = "(\w+)"/.exec(error.message)?.[1];
+    if (publication) {
+      wizard.draft.run.publication = publication;
+      wizard.update();
+    }
+    const again = h('div.actions', null, h('button', { type: 'button', onclick: checkAgain }, 'Check again'));
+    return [drawServerProblem(error), again];
+  }
 }
 
-/** Draw a message of the API, and repeat the statements in it as a block to copy. */
-function drawRemedies(message) {
-  const statements = message.split('`').filter((part, index) => index % 2 && STATEMENT.test(part));
-  const script = statements.map((statement) => `${statement};`).join('\n');
-  return [h('p', null, prose(capitalize(message))), script && h('pre', null, script)];
+/** Draw the name of the publication, once the server has asked for one. */
+function drawPublication(wizard) {
+  const { run } = wizard.draft;
+  const oninput = ({ target }) => {
+    run.publication = target.value;
+    wizard.update();
+  };
+  const help = 'The one that an administrator has created. If this is empty, the task creates its own.';
+  return run.publication !== undefined
+    && h('div.fields', null, drawField('Publication', h('input', { value: run.publication, oninput }), help));
+}
+
+function drawServerProblem(problem) {
+  if (problem.errors.length) return drawProblem(problem);
+  const causes = problem.message.replace(/^source \S+: (\S+: )?/, '').split('. Also, ');
+  return h('div.notice.bad.remedies', { role: 'alert' },
+    h('strong', null, 'The server is not ready for change data capture.'),
+    causes.map(drawRemedy));
+}
+
+/** Draw a message of the API. Each statement in it becomes a block that can be copied. */
+function drawRemedy(message) {
+  const parts = message.split(STATEMENT);
+  const drawText = (text) => text && h('p', null, prose(text.replace(/^, /, '')));
+  return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, `${part};`) : drawText(part))));
 }
 
 async function startDraft(wizard) {

@@ -53,7 +53,8 @@ export function drawTablesStep(wizard) {
     if (!listSelected(draft).length) throw new Problem({ status: 422, detail: `Pick at least one ${noun}.` });
   };
   const oninput = ({ target }) => showMatches(target.value);
-  const search = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${noun}s`, oninput });
+  const onkeydown = ({ key }) => key !== 'Enter'; // Enter would submit the step
+  const search = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${noun}s`, oninput, onkeydown });
   summary.textContent = describeSelection(draft, noun);
   showMatches('');
   return wizard.drawForm([
@@ -72,8 +73,7 @@ function describeSelection(draft, noun) {
   const { tables, hasOwnTables } = draft.listing;
   const selected = listSelected(draft);
   const rows = selected.reduce((sum, { records }) => sum + (records ?? 0), 0);
-  const isAll = selected.length > 0 && tables.every(({ isSelected, skipped }) => isSelected || skipped);
-  const later = isAll && !hasOwnTables ? 'are copied too' : 'are left out';
+  const later = selected.length === tables.length && !hasOwnTables ? 'are copied too' : 'are left out';
   const size = `${selected.some(({ records }) => records === null) ? 'at least' : 'about'} ${count(rows, 'row')}`;
   return `${number(selected.length)} of ${count(tables.length, noun)}, ${size}. New ${noun}s ${later}.`;
 }

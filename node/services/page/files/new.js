@@ -14,7 +14,7 @@ import { card, emptyState, pageTitle } from './show.js';
 
 const TOML_DELAY_MS = 120;
 const STEPS = [
-  { name: '', title: 'Source', draw: drawSourceStep },
+  { name: '', title: 'Source', draw: drawSourceStep, isWide: true },
   { name: 'connect', title: 'Connect', draw: drawConnectStep },
   { name: 'tables', title: 'Tables', draw: drawTablesStep, applies: (draft) => !draft.source || hasTables(draft) },
   { name: 'destination', title: 'Destination', draw: drawDestinationStep },
