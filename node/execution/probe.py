@@ -55,16 +55,16 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
             if plugins.source == "http":
                 return ConnectionTest(note=await _request_base_url(context))
             if plugins.source == "lines":
-                found = ConnectionTest(streams=await _list_objects(context))
+                listing = ConnectionTest(streams=await _list_objects(context))
             else:
-                found = await _list_streams(source_class(), context, plugins.source, in_detail=lists)
+                listing = await _list_streams(source_class(), context, plugins.source, in_detail=lists)
     except TimeoutError:
         if not limit.expired():
             raise
         raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
-    note = f"only the first {MAX_STREAMS:,} are listed" if len(found.streams) > MAX_STREAMS else ""
+    note = f"only the first {MAX_STREAMS:,} are listed" if len(listing.streams) > MAX_STREAMS else ""
     if lists:
-        return replace(found, streams=found.streams[:MAX_STREAMS], note=note)
+        return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
     return ConnectionTest(note=await _describe_change_capture(plugins))
 
 
@@ -90,18 +90,18 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
         await source.initialize(context)
         stack.push_async_callback(source.shutdown)
         try:
-            found = ConnectionTest(streams=[_describe_stream(stream) for stream in await source.discover()])
+            listing = ConnectionTest(streams=[_describe_stream(stream) for stream in await source.discover()])
         except Permanent as error:
             if plugin != "rabbitmq" or context.options.queue not in str(error):
                 raise
             return ConnectionTest()  # the server has let us look for the queue
         if in_detail and plugin == "sql":
-            await _add_sql_details(found, cast("SqlSource", source))
-        elif in_detail and plugin == "mongodb" and found.streams:
+            await _add_sql_details(listing, cast("SqlSource", source))
+        elif in_detail and plugin == "mongodb" and listing.streams:
             collections = set(await source.list_streams())
-            for stream in found.streams:
+            for stream in listing.streams:
                 stream.skipped = "" if stream.name in collections else "it is a view"
-    return found
+    return listing
 
 
 def _describe_stream(stream: Stream) -> ConnectionStream:
@@ -114,12 +114,12 @@ def _describe_stream(stream: Stream) -> ConnectionStream:
     return ConnectionStream(name=stream.name, records=stream.records, key=key, cursor=cursor, cursors=cursors)
 
 
-async def _add_sql_details(found: ConnectionTest, source: "SqlSource") -> None:
+async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None:
     """Add the other schemas. As time allows, find the tables that may not be read, and count those without estimate."""
-    found.schemas = await source.list_other_schemas()
+    listing.schemas = await source.list_other_schemas()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(COUNT_TIMEOUT):
-            for stream in found.streams:
+            for stream in listing.streams:
                 try:
                     count = await source.count_small_table(stream.name, 0 if stream.records else MAX_COUNTED_ROWS)
                     stream.records = stream.records or count

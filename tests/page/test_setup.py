@@ -101,7 +101,6 @@ async def tab(site: Site) -> AsyncIterator[BrowserTab]:
         await opened.sign_in(site.mesh.nodes[0].url, site.client)
         await opened.visit("#/new")
         yield opened
-        await opened.take_picture("last")
         assert [text for text in opened.complaints if "status of 422" not in text] == []  # a test that has failed
 
 
@@ -128,12 +127,12 @@ async def create_database(server: str, name: str) -> str:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shop(postgresql: str) -> AsyncIterator[str]:
+async def shop(postgresql: str) -> str:
     """The server checks the password only for the user `locked`."""
     url = await create_database(postgresql, "shop")
-    await execute(url, f"CREATE ROLE locked LOGIN PASSWORD '{PASSWORD}'; {SHOP}")
-    yield url
-    await execute(url, "DROP OWNED BY locked; DROP ROLE locked")
+    await execute(url, "DO $$BEGIN CREATE ROLE locked LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END$$")
+    await execute(url, f"ALTER ROLE locked PASSWORD '{PASSWORD}'; {SHOP}")
+    return url
 
 
 async def review(tab: BrowserTab, name: str) -> None:
@@ -188,6 +187,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await mask_columns(tab)
     await tab.page.get_by_label("Continuously").check()
     await tab.page.locator(".remedies pre", has_text="ALTER SYSTEM SET wal_level = logical;").wait_for()
+    assert await tab.page.get_by_label("Publication").input_value() == "collect"
     await review(tab, "new-continuous")
     await tab.page.get_by_label("On a schedule").check()
     await tab.page.get_by_label("Repeat").select_option(label="Cron expression")
@@ -268,7 +268,7 @@ async def repair_password(client: AsyncClient, tab: BrowserTab, shop: str) -> No
     await tab.visit("#/connections")
     await tab.wait_for_text("1 failing")
     await tab.click("Test all")
-    await tab.wait_for_text("password authentication failed")
+    await tab.wait_for_text("Password authentication failed")
     await tab.wait_for_text("Works")
     await review(tab, "connections")
     await tab.click("shop")
@@ -328,7 +328,8 @@ async def test_a_plugin_of_a_third_party_gets_a_form(site: Site, tab: BrowserTab
     await tab.click("Continue")
     await start_task(tab, "tickets")
     await wait_for_task(site.client, "tickets")
-    rows = duckdb.sql(f"FROM '{site.mesh.root}/copies/acme-tickets/**/*.parquet' ORDER BY 1").fetchall()
+    with duckdb.connect() as db:
+        rows = db.execute(f"FROM '{site.mesh.root}/copies/acme-tickets/**/*.parquet' ORDER BY 1").fetchall()
     assert rows == [(7, "closed", len(API_KEY)), (12, "closed", len(API_KEY))]
 
 

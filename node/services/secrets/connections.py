@@ -156,6 +156,8 @@ class ConnectionRoutes:
         If the server, the SSH tunnel or the parameters of the URL change, the credentials must be given again. The
         admin of a tenant cannot change a connection that an admin of the whole mesh has added.
         """
+        with _hide_input():
+            changes, given = await read_typed_body(request, ConnectionPatch)
         info, key = await self.get_connection(name, owner), make_connection_key(owner, name)
         if caller.tenant and info.granted:
             detail = "an admin of the whole mesh has added this connection; ask them to change it, or add your own"
@@ -166,7 +168,6 @@ class ConnectionRoutes:
             detail = f"this node does not store the connection; ask one that does: {', '.join(info.nodes) or 'none'}"
             raise build_refusal(409, "no-node", detail) from None
         with _hide_input():
-            changes, given = await read_typed_body(request, ConnectionPatch)
             changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
             connection = patch_connection(stored, changes, given, self._host.registry)
         return await self._store_connection(request, connection, same_database=same_database)
@@ -233,17 +234,17 @@ class ConnectionRoutes:
 
     async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
         answers = [answer for answer in (await self._host.ask_live_nodes(ListDependentTasks(keys))).values() if answer]
-        found = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
-        return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in found.items()}
+        users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
+        return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
 
     @handles
     async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> dict[str, list[str]]:
-        found: dict[str, list[str]] = {key: [] for key in call.keys}
+        users: dict[str, list[str]] = {key: [] for key in call.keys}
         for task in self._host.core.scheduler.tasks.values():
             for key in task.needs.secrets:
-                if key in found and len(found[key]) <= MAX_NAMED_TASKS:
-                    found[key].append(task.effective.spec.name or str(task.id))
-        return found
+                if key in users and len(users[key]) <= MAX_NAMED_TASKS:
+                    users[key].append(task.effective.spec.name or str(task.id))
+        return users
 
     @post("/v1/connections/{name}/test", role="operator", scope="tenant", problems=(404, 409, 422, 429, 503))
     async def test_connection(

@@ -362,7 +362,6 @@ export function drawSubmitForm(content, { label, before, extra, submit, drawRefu
     }
   };
   const form = h('form', { onsubmit },
-    h('input', { hidden: true, autocomplete: 'username' }), // browsers warn of a password field without it
     content,
     refusal,
     h('div.actions.form-buttons', null, before, extra, button));

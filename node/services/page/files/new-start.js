@@ -224,7 +224,7 @@ function drawServerProblem(problem) {
 /** Draw a message of the API. Each statement in it becomes a block that can be copied. */
 function drawRemedy(message) {
   const parts = message.split(STATEMENT);
-  const drawText = (text) => text && h('p', null, prose(text.replace(/^, /, '')));
+  const drawText = (text) => text && h('p', null, prose(text.replace(/^, /, '').replace(/^the /, 'The ')));
   return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, `${part};`) : drawText(part))));
 }
 

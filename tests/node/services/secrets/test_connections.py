@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.schema.connections import ConnectionSpec
+from collect_node.schema.connections import ConnectionChange, ConnectionSpec
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
@@ -379,3 +379,43 @@ async def test_a_node_can_switch_grants_off(tmp_path: Path, redis: str) -> None:
             await client.add_connection("cache", redis)
             with pytest.raises(ProblemError, match="loopback"):
                 await client.test_connection("cache")
+
+
+async def patch_connection(client: AsyncClient, name: str, **changes: Any) -> ConnectionChange:
+    return await client.request("PATCH", f"/v1/connections/{name}", ConnectionChange, json=changes)
+
+
+async def test_a_change_keeps_the_other_settings(owner: AsyncClient, postgresql: str) -> None:
+    url = await create_shop(postgresql, "patched", 1)
+    await owner.add_connection("patched", ConnectionSpec(url=url, password="old", options={"tls": "off"}))
+    await patch_connection(owner, "patched", password=PASSWORD)
+    changed = (await patch_connection(owner, "patched", allow_sql=True)).connection
+    assert (changed.url, changed.options, changed.allow_sql, changed.granted) == (url, ("tls",), True, True)
+    [stream] = (await owner.test_connection("patched", streams=True)).streams
+    assert (stream.name, stream.records, stream.cursor, stream.cursors) == ("orders", 5, None, ["id"])
+
+
+@pytest.mark.parametrize(
+    ("url", "changes"),
+    [
+        ("postgresql://me:hidden@db.example.org/shop", {"url": "postgresql://me@evil.example.org/shop"}),
+        ("postgresql://me:hidden@db.example.org/shop", {"url": "postgresql://me@db.example.org:1/shop"}),
+        ("https://me:hidden@api.example.org", {"url": "http://api.example.org:443"}),
+        ("s3://me:hidden@bucket", {"url": "s3://bucket?endpoint=https://evil.example.org"}),
+    ],
+)
+async def test_stored_credentials_never_go_to_another_server(
+    owner: AsyncClient, url: str, changes: dict[str, Any]
+) -> None:
+    await owner.add_connection("kept", url)
+    with pytest.raises(ProblemError, match="is needed again"):
+        await patch_connection(owner, "kept", **changes)
+
+
+async def test_a_tenant_cannot_change_a_connection_that_it_was_granted(node: RunningNode, owner: AsyncClient) -> None:
+    await create_tenant(owner, "granted")
+    await owner.add_connection("shop", "postgresql://me:hidden@127.0.0.1/shop", tenant="granted")
+    token = await owner.create_access_token("granted-patcher", role="admin", tenant="granted")
+    async with AsyncClient([node.url], token.token) as admin:
+        with pytest.raises(ProblemError, match="an admin of the whole mesh has added"):
+            await patch_connection(admin, "shop", allow_sql=True)
