@@ -32,8 +32,12 @@ class BrowserTab:
         self.page = page
         self.complaints: list[str] = []
         page.set_default_timeout(TIMEOUT_MS)
-        page.on("console", lambda message: self.complaints.append(message.text))
+        page.on("console", lambda message: self._note_message(message.text))
         page.on("pageerror", lambda error: self.complaints.append(str(error)))
+
+    def _note_message(self, text: str) -> None:
+        if not text.startswith("[DOM] "):  # hints for password managers, which Chromium prints at some later time
+            self.complaints.append(text)
 
     async def sign_in(self, url: str, client: AsyncClient) -> None:
         """With the link of `collect open`."""

@@ -1,6 +1,6 @@
 """From nothing to a running copy in the browser, on three nodes with default network rules and a real PostgreSQL.
 
-With PICTURES=FOLDER it saves a picture of each step there.
+With PICTURES=FOLDER it saves the pictures of the documentation there.
 """
 
 import asyncio
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 pytestmark = [NEEDS_BROWSER, pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
 
 PASSWORD, NEW_PASSWORD, API_KEY = "s3cr3t@/#x", "r0tated-s3cr3t", "s3cr3t-k3y"
+DOCUMENTED = {"new-source", "new-connect", "new-tables", "new-preview", "new-continuous", "connections"}
 SHOP = """
 CREATE TABLE customers (id int PRIMARY KEY, name text, email text, phone text, updated_at timestamptz);
 CREATE TABLE orders (id bigint PRIMARY KEY, customer_id int, total numeric(10,2), status text, updated_at timestamptz);
@@ -136,13 +137,12 @@ async def shop(postgresql: str) -> str:
 
 
 async def review(tab: BrowserTab, name: str) -> None:
-    """Check what is shown, and take its pictures."""
+    """Check what is shown, and take its picture if the documentation has one."""
     assert "s3cr3t" not in await tab.page.content() + tab.page.url
     await tab.check_accessibility()
     await tab.check_phone_width()
-    await tab.take_picture(f"{name}-light")
-    await tab.take_picture(f"{name}-dark", "dark")
-    await tab.take_picture(f"{name}-phone", phone=True)
+    if name in DOCUMENTED:
+        await tab.take_picture(f"{name}-light")
 
 
 async def choose(tab: BrowserTab, heading: str, card: str) -> None:

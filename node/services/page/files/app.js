@@ -3,8 +3,8 @@
 import { attempt, onChange } from './act.js';
 import { alerts } from './alerts.js';
 import { Problem, get } from './api.js';
-import { deadLetters } from './dead-letters.js';
 import { connections } from './connections.js';
+import { deadLetters } from './dead-letters.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
@@ -22,8 +22,8 @@ import { tasks } from './tasks.js';
 const VIEWS = {
   '': overview,
   alerts,
-  'dead-letters': deadLetters,
   connections,
+  'dead-letters': deadLetters,
 
   mesh: nodes,
 

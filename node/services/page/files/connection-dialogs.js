@@ -76,7 +76,7 @@ export async function openEditor(connection) {
   const content = [
     drawConnectionFields(form, { plugins: await get('/v1/plugins'), taken: [] }),
     h('label.check', null, hasMoved, h('span', null, 'It is the same data at a new address',
-      h('small', null, 'Tasks then keep their cursors. Otherwise a new address stops incremental tasks until you reload them.'))),
+      h('small', null, 'Otherwise a new address stops incremental tasks until you reload them.'))),
   ];
   const change = () => saveConnection(form, connection, { same_database: hasMoved.checked });
   return showChangeForm(`Edit ${connection.name}`, content, connection, change);
@@ -91,7 +91,7 @@ export function hasPassword({ url }) {
 /** Ask for a new password. Resolves to the result of the test, if it has passed. */
 export function openPasswordChange(connection) {
   const input = h('input', { type: 'password', required: true, autocomplete: 'new-password' });
-  const content = drawField('New password', input, `For \`${connection.url}\`. All tasks use it from their next run on.`);
+  const content = drawField('New password', input, `For \`${connection.url}\`. Tasks use it from their next run on.`);
   const change = () => ask('PATCH', locateConnection(connection), JSON.stringify({ password: input.value }));
   return showChangeForm(`Change the password of ${connection.name}`, content, connection, change);
 }

@@ -41,7 +41,7 @@ const TRANSPORT = {
 /** The ways to sign in to an HTTP API: their fields, and the options of the connection that they make. */
 const SIGN_INS = {
   bearer: { title: 'Bearer token', fields: { token: describeSecret('') } },
-  basic: { title: 'User and password', fields: { user: describeText(''), password: describeSecret('It may be empty.') } },
+  basic: { title: 'User and password', fields: { user: describeText(''), password: describeSecret('Optional.') } },
   headers: { title: 'API key in a header', fields: { name: describeText('', 'X-Api-Key'), key: describeSecret('') } },
   params: { title: 'API key in the URL', fields: { name: describeText('', 'api_key'), key: describeSecret('') } },
   oauth2: {
@@ -84,7 +84,8 @@ function buildUrl({ kind, url = '', scheme, user, host = '', port, database = ''
   if (isFile) return `${scheme}:${url}`;
   if (!defaultPort) return url;
   const login = user ? `${encodeURIComponent(user)}@` : '';
-  return `${scheme}://${login}${host}${port ? `:${port}` : ''}/${encodeURIComponent(database)}${query ? `?${query}` : ''}`;
+  const server = port ? `${host}:${port}` : host;
+  return `${scheme}://${login}${server}/${encodeURIComponent(database)}${query ? `?${query}` : ''}`;
 }
 
 /** Return the typed name, or else a free one after the database, the file or the host. `taken`: the names in use. */
@@ -127,7 +128,8 @@ export function drawConnectionFields(form, { plugins, taken, onchange = () => {}
   };
   container.append(...[
     kind.port ? drawServerFields(form, drawInput) : drawAddressFields(form, drawInput, plugins),
-    !form.existing && h('div.fields', null, drawInput('name', 'Connection name', NAME_RULE, 'Other tasks can use it by this name.')),
+    !form.existing && h('div.fields', null,
+      drawInput('name', 'Connection name', NAME_RULE, 'Other tasks can use it by this name.')),
     !kind.isFile && !kind.store && h('details.more', null,
       h('summary', null, 'SSH tunnel and TLS files'), drawFields(TRANSPORT, form.transport)),
   ].flat().filter(Boolean));
@@ -213,7 +215,8 @@ export function saveConnection(form, target, query) {
     const { title, schemes, example = `${schemes[0]}://…` } = CONNECTION_KINDS[form.kind];
     throw new Problem({ status: 422, detail: `This is not a URL for ${title}. Write it like ${example}` });
   }
-  const body = { url, password: form.password || undefined, options: buildOptions(form), ...revealSecrets(form.transport) };
+  const body =
+    { url, password: form.password || undefined, options: buildOptions(form), ...revealSecrets(form.transport) };
   return ask(form.existing ? 'PATCH' : 'PUT', locateConnection(target, '', query), JSON.stringify(body));
 }
 
@@ -221,7 +224,7 @@ export function saveConnection(form, target, query) {
 export async function addConnection(form, tenant, taken) {
   const target = { name: chooseName(form, taken), tenant };
   if (taken.includes(target.name)) {
-    throw new Problem({ status: 409, detail: `There is already a connection named ${target.name}. Choose another name.` });
+    throw new Problem({ status: 409, detail: `A connection named ${target.name} exists. Choose another name.` });
   }
   const { connection } = await saveConnection(form, target);
   if (form.skipsTest) return connection;
@@ -250,8 +253,8 @@ export function drawSkipTest(form) {
 export function drawConnectionProblem(problem, title, tenant) {
   const notice = drawProblem(problem, title);
   if (tenant && problem.message.includes('[network]')) {
-    notice.append(h('p', null, prose('Your tenant may reach only public addresses and its own networks. An admin of the '
-      + `whole mesh can add this connection for you: \`collect connections add NAME URL --tenant ${tenant}\``)));
+    notice.append(h('p', null, prose('Your tenant may reach only public addresses and its own networks. An admin '
+      + `of the whole mesh can add it for you: \`collect connections add NAME URL --tenant ${tenant}\``)));
   }
   return notice;
 }

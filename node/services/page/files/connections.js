@@ -19,7 +19,8 @@ let usage = { address: '', readAt: 0, tasks: new Map() };
 const identify = ({ name, tenant }) => `${name}@${tenant}`;
 const getKind = ({ url }) => CONNECTION_KINDS[findKind(url)];
 const hasFailed = (task) => task.state === 'failed' || task.last_run === 'failed';
-const linkTask = (task) => h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
+const linkTask = (task) =>
+  h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
 
 const describeCause = ({ message }) => capitalize(message.replace(/^connection \S+: (\S+: )?/, ''));
 
@@ -91,7 +92,8 @@ function drawList(all, mesh) {
   if (!all.length) {
     const next = hasRole('admin') ? 'Add one here, or while you create a task.' : 'Ask an admin to add one.';
     const text = `A connection keeps an address and its password in one place. ${next}`;
-    return [pageTitle('Connections', description), card(null, emptyState('connections', 'No connections yet', text, addButton))];
+    const empty = emptyState('connections', 'No connections yet', text, addButton);
+    return [pageTitle('Connections', description), card(null, empty)];
   }
   const columns = [['Connection'], ['Used by'], ['Test']];
   return [

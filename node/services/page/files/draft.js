@@ -77,7 +77,8 @@ const escapePattern = (name) => name.replace(/[*?[]/g, '[$&]');
 function buildEndpoint({ entry, connection, form, options }, taken) {
   const name = connection?.name ?? (form && chooseName(form, taken));
   const needsEngine = entry.engine && !String(options.path).endsWith(`.${entry.engine}`);
-  return { plugin: entry.plugin, ...(name && { connection: name }), ...(needsEngine && { engine: entry.engine }), ...options };
+  const engine = needsEngine && { engine: entry.engine };
+  return { plugin: entry.plugin, ...(name && { connection: name }), ...engine, ...options };
 }
 
 function buildTransform(draft, stream) {

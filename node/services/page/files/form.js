@@ -102,6 +102,7 @@ const listVariants = (schema) => [schema, ...(schema.anyOf ?? [])];
 const listTypes = (schema) => listVariants(schema).flatMap((variant) => variant.type ?? []);
 const takesSecret = (schema) => listVariants(schema).some((variant) => variant.properties?.secret);
 const takesOnlySecret = (schema) => takesSecret(schema) && !listTypes(schema).includes('string');
+const findControl = (form, pointer) => form.querySelector(`[data-pointer="${CSS.escape(pointer)}"]`);
 const isTable = (value) => value?.constructor === Object;
 
 /** A `title` in lower case names a type, such as "duration", and not the option. */
@@ -145,7 +146,8 @@ function drawNestedOptions(option, schema) {
 function drawChoice(option) {
   const { schema, name, values, pointer, required } = option;
   const describe = (value) => ({ true: 'Yes', false: 'No' })[value] ?? String(value).replaceAll('_', ' ');
-  const allowed = listVariants(schema).flatMap(({ type, enum: words }) => words ?? (type === 'boolean' ? [true, false] : []));
+  const allowed =
+    listVariants(schema).flatMap(({ type, enum: words }) => words ?? (type === 'boolean' ? [true, false] : []));
   const unset = (schema.default ?? '') === '' ? '' : `${describe(schema.default)} (default)`;
   const choices = [[undefined, unset], ...allowed.map((value) => [value, describe(value)])];
   const attributes = { 'data-pointer': pointer, required };
@@ -224,7 +226,7 @@ function hidePassword(option, input, url, password) {
     return;
   }
   const passwordPointer = pointer.replace(/[^/]*$/, 'password');
-  const passwordInput = input.form?.querySelector(`[data-pointer="${CSS.escape(passwordPointer)}"]`);
+  const passwordInput = input.form && findControl(input.form, passwordPointer);
   if (passwordInput) passwordInput.value = password;
   values.password = typeSecret(values.password, passwordPointer, password);
   input.value = url;
@@ -314,7 +316,7 @@ function drawPair({ schema, label, pointer }, pair, commit) {
 export function markProblems(form, problem) {
   for (const control of form.querySelectorAll('[aria-invalid]')) control.removeAttribute('aria-invalid');
   for (const { pointer } of problem?.errors ?? []) {
-    const control = pointer && form.querySelector(`[data-pointer="${CSS.escape(pointer.replace('/sink/0', '/sink'))}"]`);
+    const control = pointer && findControl(form, pointer.replace('/sink/0', '/sink'));
     if (!control) continue;
     control.setAttribute('aria-invalid', 'true');
     for (const details of form.querySelectorAll('details')) details.open ||= details.contains(control);

@@ -89,7 +89,8 @@ function drawGallery(wizard, role, title, choose) {
   const entries = listEntries(role, wizard.plugins);
   const saved = wizard.connections.flatMap((connection) => {
     const entry = entries.find(({ kinds, isLocal }) => !isLocal && kinds.includes(findKind(connection.url)));
-    return entry ? [{ entry, connection, group: 'Saved connections', title: connection.name, text: connection.url }] : [];
+    const { name: title, url: text } = connection;
+    return entry ? [{ entry, connection, group: 'Saved connections', title, text }] : [];
   });
   const cards = [...saved.slice(0, SHOWN_CONNECTIONS), ...entries.map((entry) => ({ ...entry, entry }))];
   const groups = h('div.stack');
@@ -106,15 +107,17 @@ function drawGallery(wizard, role, title, choose) {
       h('h3', null, name), h('div.gallery', null, matches.filter(({ group }) => group === name).map(drawCard)));
     groups.replaceChildren(...[...new Set(matches.map(({ group }) => group))].map(drawGroup));
     if (matches.length) return;
-    groups.append(emptyState('search', 'Nothing matches', 'Many services work as an HTTP API, or with a Singer program.'));
+    groups.append(emptyState('search', 'Nothing matches', 'Many services work as an HTTP API, or through Singer.'));
   };
   const oninput = ({ target }) => showMatches(target.value);
   showMatches('');
-  return [wizard.drawHeading(title, null, h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search', oninput })), groups];
+  const search = h('input', { type: 'search', placeholder: 'Search', 'aria-label': 'Search', oninput });
+  return [wizard.drawHeading(title, null, search), groups];
 }
 
 function describeForSearch({ title, text, entry }) {
-  return [title, text, entry.plugin, ...entry.kinds, ...entry.kinds.map((kind) => CONNECTION_KINDS[kind].title)].join(' ').toLowerCase();
+  const places = entry.kinds.flatMap((kind) => [kind, CONNECTION_KINDS[kind].title]);
+  return [title, text, entry.plugin, ...places].join(' ').toLowerCase();
 }
 
 function drawEndpointForm(wizard, role, check, changeButton) {
@@ -130,9 +133,11 @@ function drawEndpointForm(wizard, role, check, changeButton) {
   ].filter(Boolean));
   endpoint.redraw();
   const heading = h('div.title', null,
-    h('div.named', null, drawLogo(entry), h('span', null, h('h2', { tabindex: -1 }, entry.title), h('small', null, entry.text))),
+    h('div.named', null, drawLogo(entry), h('span', null,
+      h('h2', { tabindex: -1 }, entry.title), h('small', null, entry.text))),
     h('div.actions', null, changeButton));
-  const drawRefusal = (problem) => [drawConnectionProblem(problem, null, wizard.ownTenant), drawSkipTest(endpoint.form)];
+  const drawRefusal = (problem) =>
+    [drawConnectionProblem(problem, null, wizard.ownTenant), drawSkipTest(endpoint.form)];
   return wizard.drawForm([heading, fields], { label: 'Test and continue', check, drawRefusal });
 }
 
@@ -222,6 +227,10 @@ function describePath({ engine, plugin, info }, role, isConnected) {
 /** Describe the keys that a task may give any sink, besides the options of its plugin. */
 function describeWriting({ modes }) {
   const mode = { enum: modes, title: 'Write mode', description: 'By default it follows from how the task runs.' };
-  const key = { type: 'array', items: { type: 'string' }, description: 'The columns that identify a row. By default the primary key.' };
+  const key = {
+    type: 'array',
+    items: { type: 'string' },
+    description: 'The columns that identify a row. By default the primary key.',
+  };
   return modes.includes('upsert') ? { mode, key } : { mode };
 }

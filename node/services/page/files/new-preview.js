@@ -75,8 +75,7 @@ class Preview {
     const { previewed } = this.draft;
     const task = buildTask(this.draft, { only: previewed });
     if (hasTables(this.draft) || !previewed) return task;
-    const streams = { ...task.streams, '*': { skip: true }, [previewed]: { ...task.streams?.[previewed], skip: false } };
-    return { ...task, streams };
+    return { ...task, streams: { '*': { skip: true }, [previewed]: { ...task.streams?.[previewed], skip: false } } };
   }
 
   #showStreams() {
@@ -121,10 +120,12 @@ class Preview {
       this.#drawRows(sample, stream, rules, key),
       sample.records.length === 0 && h('p.quiet', null, 'There are no rows to show.'),
       key.some((name) => rules.has(name)) && h('p.notice', null,
-        'Without its key as it is, rows of this table cannot be updated in the destination. Each run copies it in full.'),
-      Object.entries(sample.left_out).map(([reason, rows]) => h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`)),
+        'With a masked or dropped key, single rows of this table cannot be updated in the destination.'),
+      Object.entries(sample.left_out).map(([reason, rows]) =>
+        h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`)),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
-      !draft.sink.connection && sample.sinks.map((sink) => h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
+      !draft.sink.connection && sample.sinks.map((sink) =>
+        h('p.quiet', null, 'Destination: ', h('span.address', null, sink))),
     ];
   }
 
@@ -137,9 +138,11 @@ class Preview {
       names.map((name) => h(tag, { 'data-rule': rules.get(name), scope: tag === 'th' && 'col' }, drawCell(name))));
     const drawValue = (record, name) => {
       if (rules.get(name) === 'drop') return '–';
-      return Object.hasOwn(record, name) ? h('span', { title: record[name] }, record[name]) : h('i.quiet', null, 'null');
+      if (!Object.hasOwn(record, name)) return h('i.quiet', null, 'null');
+      return h('span', { title: record[name] }, record[name]);
     };
-    const drawStoredType = (name) => (rules.get(name) === 'drop' ? 'not stored' : h('code', null, stored?.[name] ?? sample.fields[name]));
+    const drawStoredType = (name) =>
+      (rules.get(name) === 'drop' ? 'not stored' : h('code', null, stored?.[name] ?? sample.fields[name]));
     return h('div.scroll.preview', { tabindex: 0, role: 'group', 'aria-label': 'The first rows' }, h('table', null,
       h('thead', null,
         drawRow('Column', (name) => [name, ' ', key.includes(name) && badge('key')], 'th'),

@@ -130,7 +130,8 @@ function drawSchedule(wizard, redraw) {
     h('div.fields', null,
       drawField('Repeat', drawSelect(SCHEDULES, run.schedule, choose('schedule'))),
       run.schedule === 'daily' && drawField('At', drawInput('time', { type: 'time' }), zone),
-      run.schedule === 'cron' && drawField('Cron expression', drawInput('cron', { placeholder: 'e.g. 30 6 * * 1-5' }), zone),
+      run.schedule === 'cron'
+        && drawField('Cron expression', drawInput('cron', { placeholder: 'e.g. 30 6 * * 1-5' }), zone),
       drawCursorChoice(draft, choose)),
     !isEndless(draft) && h('p.notice.info', null, describeRuns(draft, wizard.buildTask())),
   ];
@@ -150,14 +151,15 @@ function drawCursorChoice(draft, choose) {
   return [
     drawField('Each run reads', drawSelect(cursors, run.cursor, choose('cursor'))),
     run.cursor && sink.entry.info.modes.includes('upsert')
-      && drawField('Key', drawSelect(keys, run.key, choose('key')), 'A row replaces the earlier one with the same key.'),
+      && drawField('Key', drawSelect(keys, run.key, choose('key')), 'A row replaces the one with the same key.'),
   ];
 }
 
 function describeRuns(draft, task) {
   if (!task.incremental) return 'Each run reads all rows, so updates and deletes in the source reach the copy.';
   const upserts = draft.sink.entry.info.modes.includes('upsert') && task.sink.mode !== 'append';
-  const names = listSelected(draft).filter(({ cursor, key }) => !cursor || (upserts && !key.length)).map(({ name }) => name);
+  const names =
+    listSelected(draft).filter(({ cursor, key }) => !cursor || (upserts && !key.length)).map(({ name }) => name);
   const listed = names.length > NAMED_TABLES ? count(names.length, 'table') : names.join(', ');
   return [
     'A cursor does not see deleted rows, so they stay in the copy. ',
@@ -239,8 +241,8 @@ async function startDraft(wizard) {
 export async function startTask(wizard, task, { runsNow = false } = {}) {
   const plans = await post('/v1/tasks/plan', task);
   if (plans.some(({ does }) => does !== 'create')) {
-    const errors = [{ pointer: '/name', message: `there is already a task named ${task.name}`, remedy: 'choose another name' }];
-    throw new Problem({ status: 409, errors });
+    const message = `there is already a task named ${task.name}`;
+    throw new Problem({ status: 409, errors: [{ pointer: '/name', message, remedy: 'choose another name' }] });
   }
   const created = await post('/v1/tasks', task);
   wizard.isFinished = true;

@@ -54,7 +54,8 @@ export function drawTablesStep(wizard) {
   };
   const oninput = ({ target }) => showMatches(target.value);
   const onkeydown = ({ key }) => key !== 'Enter'; // Enter would submit the step
-  const search = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${noun}s`, oninput, onkeydown });
+  const search = h('input',
+    { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${noun}s`, oninput, onkeydown });
   summary.textContent = describeSelection(draft, noun);
   showMatches('');
   return wizard.drawForm([
@@ -62,8 +63,8 @@ export function drawTablesStep(wizard) {
     note && h('p.notice', null, `${capitalize(note)}.`),
     list,
     summary,
-    supportsCursors(draft) && h('small.quiet', null, 'The cursor is a column that grows whenever a row changes. With it, '
-      + 'a scheduled run reads only new and changed rows. An id or a time of creation misses updates.'),
+    supportsCursors(draft) && h('small.quiet', null, 'The cursor is a column that grows whenever a row changes. '
+      + 'With it, a scheduled run reads only new and changed rows. An id or a time of creation misses updates.'),
   ], { check });
 }
 
@@ -125,7 +126,8 @@ function drawTables(draft, tables, onchange) {
   select([], true);
   return [
     table(columns, rows, 'Nothing matches the filter.'),
-    tables.length > MAX_SHOWN ? h('p.quiet', null, `Use the filter to see the other ${number(tables.length - MAX_SHOWN)}.`) : '',
+    tables.length > MAX_SHOWN
+      ? h('p.quiet', null, `Use the filter to see the other ${number(tables.length - MAX_SHOWN)}.`) : '',
   ];
 }
 

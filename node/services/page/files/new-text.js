@@ -8,7 +8,15 @@ import { startTask } from './new-start.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, prose, table, when } from './show.js';
 
-const EXAMPLE = 'name = "sales"\n\n[source]\nplugin = "csv"\npath = "sales.csv"\n\n[sink]\nplugin = "parquet"\npath = "lake/sales"';
+const EXAMPLE = `name = "sales"
+
+[source]
+plugin = "csv"
+path = "sales.csv"
+
+[sink]
+plugin = "parquet"
+path = "lake/sales"`;
 
 /** Draw an editor that begins with the task of the wizard. */
 export function drawTextStep(wizard) {
@@ -39,7 +47,7 @@ export function drawTextStep(wizard) {
     area.value = draft.text ?? (draft.source ? (await formatTask(wizard.buildTask())).toml : '');
   };
   show(fillIn);
-  const field = drawField('Task file', area, 'TOML or JSON. The steps of the wizard do not take over what you change here.');
+  const field = drawField('Task file', area, 'TOML or JSON. If you go back to the steps, changes made here are lost.');
   const extra = h('button', { type: 'button', onclick: () => show(preview) }, 'Check and preview');
   const submit = async () => startTask(wizard, await readTask());
   return wizard.drawForm([field, result], { label: 'Start the task', extra, submit });

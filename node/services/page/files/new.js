@@ -10,7 +10,7 @@ import { drawStartStep } from './new-start.js';
 import { drawTablesStep } from './new-tables.js';
 import { drawTextStep } from './new-text.js';
 import { hasRole } from './role.js';
-import { card, emptyState, pageTitle } from './show.js';
+import { card, emptyState, pageTitle, prose } from './show.js';
 
 const TOML_DELAY_MS = 120;
 const STEPS = [
@@ -28,7 +28,7 @@ let wizard = null;
 /** Show the wizard. It is drawn only when the step changes, so that a refresh of the page never disturbs typing. */
 export async function newTask({ ref = '', mesh }) {
   if (!hasRole('operator')) {
-    return [card(null, emptyState('tasks', 'You cannot create tasks', 'Ask an admin for a token with the role operator.'))];
+    return [card(null, emptyState('tasks', 'You cannot create tasks', 'Ask an admin for the role operator.'))];
   }
   if (!wizard || wizard.isFinished || wizard.user !== `${mesh.role}@${mesh.tenant}`) {
     wizard = new Wizard(mesh, await get('/v1/plugins'));
@@ -57,7 +57,8 @@ class Wizard {
   }
 
   async readConnections() {
-    const [connections, secrets] = await Promise.all([get('/v1/connections', { tenant: this.tenant }), get('/v1/secrets')]);
+    const [connections, secrets] =
+      await Promise.all([get('/v1/connections', { tenant: this.tenant }), get('/v1/secrets')]);
     this.connections = connections;
     this.secrets = [...new Set(secrets.map(({ name }) => name))];
   }
@@ -88,7 +89,7 @@ class Wizard {
       h('div.wizard-body', { 'data-wide': isText || this.step.isWide },
         h('section.card', null, this.step.draw(this)),
         !isText && h('aside.card.toml', null, h('h2', null, 'Task file'), this.#toml,
-          h('small.quiet', null, 'The same task as TOML, for version control or ', h('code', null, 'collect submit'), '.'))));
+          h('small.quiet', null, prose('The same task as TOML, for version control or `collect submit`.')))));
     this.#showChanges();
   }
 

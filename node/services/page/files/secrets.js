@@ -3,7 +3,7 @@
 import { ask } from './api.js';
 
 const CREDENTIAL_NAME =
-  /^((.*[-_])?(authorization|cookie|(api|secret|private)[-_]?key|token|secret|password|passwd|pwd|signature)|key|sig)$/i;
+  /^((.*[-_])?(authorization|cookie|(api|secret|private)[-_]?key|token|secret|passw(or)?d|pwd|signature)|key|sig)$/i;
 
 /** A credential in a task. As JSON, it is the reference `{secret: NAME}`. */
 export class TypedSecret {
