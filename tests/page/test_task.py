@@ -6,6 +6,7 @@ With PICTURES=FOLDER it saves the pictures of the documentation, and with ALL_PI
 import asyncio
 import json
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,6 +23,8 @@ from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 pytestmark = [NEEDS_BROWSER, pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
 
 GUIDE = (Path(__file__).parents[2] / "docs/page-task.md").read_text()
+DAILY, DAILY_LATER = (f"{minute} {(time.gmtime().tm_hour + 12) % 24} * * *" for minute in (0, 30))
+"""Schedules that are not due during the tests."""
 LONG_ID = 2**60 + 1
 """A number of JavaScript would round it."""
 SHOP_TABLES = (
@@ -107,7 +110,7 @@ async def mesh_with_shop(tmp_path_factory: pytest.TempPathFactory, postgresql_lo
         incremental: dict[str, Any] = {
             "mode": "incremental",
             "incremental": {"field": "updated_at"},
-            "schedule": "0 6 29 2 *",
+            "schedule": DAILY,
         }
         await client.submit_task(make_task("shop", None, **incremental))
         await shop.run("shop")
@@ -174,13 +177,13 @@ async def test_differing_rows_are_listed_and_repaired(shop: Shop) -> None:
 
 async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     tab = shop.tab
-    await shop.client.submit_task(make_task("contacts", "customers", "contacts", schedule="0 6 29 2 *"))
+    await shop.client.submit_task(make_task("contacts", "customers", "contacts", schedule=DAILY))
     await shop.run("contacts")
     await tab.visit("#/tasks/contacts/edit")
     await shop.press("Review the change")
     await tab.wait_for_text("already has this definition")
     assert await tab.page.input_value('[data-pointer="/source/table"]') == "customers"
-    await tab.fill("/schedule", "0 7 29 2 *")
+    await tab.fill("/schedule", DAILY_LATER)
     await shop.press("Review the change")
     await shop.inspect("task-edit-form", "keeps its cursor")
     await shop.client.update_task("contacts", {"priority": 9})
@@ -201,7 +204,7 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
         "SELECT count(*) AS rows, 0::bigint AS emails FROM customers",
         "SELECT count(*) AS rows, count(to_jsonb(contacts) ->> 'email') AS emails FROM contacts",
     )
-    assert (await shop.client.get_task("contacts")).spec["schedule"] == "0 7 29 2 *"
+    assert (await shop.client.get_task("contacts")).spec["schedule"] == DAILY_LATER
 
 
 async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
@@ -265,12 +268,13 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop) -> 
 
 async def test_a_scheduled_task_whose_run_failed_is_shown_as_failing(shop: Shop) -> None:
     shop.source.run("CREATE TABLE stock AS SELECT id, id % 9 AS units FROM products")
-    await shop.client.submit_task(make_task("stock", "stock", "stock", schedule="0 6 29 2 *"))
+    await shop.client.submit_task(make_task("stock", "stock", "stock", schedule=DAILY))
     await shop.run("stock")
     await shop.run("stock", "DELETE FROM stock WHERE id > 60")
     await shop.run("stock", "DROP TABLE stock")
     await shop.inspect("task-failing", "The last run failed", "#/tasks/stock")
-    assert await shop.tab.page.locator(".task-head .state").get_attribute("data-state") in ("failing", "failed")
+    assert await shop.tab.page.locator(".task-head .state").first.get_attribute("data-state") == "failing"
+    await shop.tab.wait_for_text("PostgreSQL shop")
     await shop.inspect("task-runs", "Errors and warnings", "#/tasks/stock/runs")
     assert await shop.tab.page.locator('.lane [data-state="failed"]').first.get_attribute("height") == "100.000%"
 

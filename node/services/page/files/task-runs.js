@@ -53,11 +53,15 @@ export function renderRunFacts(task, run) {
   ];
 }
 
+/** Describe the values that a run could not store exactly. */
+export const listChangedValues = ({ records }) =>
+  Object.entries(records.changed_values).map(([why, total]) => `${count(total, 'value')} changed in ${why}`);
+
 function listWarnings({ warnings, anomalies, schema_changes: changes, records }) {
   return [
     ...anomalies.map(({ text }) => text),
     ...warnings,
-    ...Object.entries(records.changed_values).map(([why, total]) => `${count(total, 'value')} changed in ${why}`),
+    ...listChangedValues({ records }),
     ...Object.entries(records.dropped).map(([why, total]) => `${number(total)} left out: ${why}`),
     ...changes,
   ];

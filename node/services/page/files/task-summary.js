@@ -7,7 +7,7 @@ import { hasRole } from './role.js';
 import { amount, bytes, card, count, duration, facts, when } from './show.js';
 import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
-import { renderRunCharts, renderRunFacts } from './task-runs.js';
+import { listChangedValues, renderRunCharts, renderRunFacts } from './task-runs.js';
 import { renderStreamTable } from './task-streams.js';
 
 const MAX_STREAMS = 12;
@@ -36,6 +36,7 @@ export async function renderSummary({ task, nameNode }) {
 function renderNotices(task, why, comparison) {
   const link = (part, label) => h('a', { href: taskAddress(task, part) }, label);
   const anomalies = task.run?.anomalies.map(({ text }) => text).join('; ');
+  const changedValues = task.run ? listChangedValues(task.run) : [];
   const lost = task.dead_letters === 1 ? 'is' : 'are';
   return [
     renderFailure(task, why),
@@ -48,7 +49,7 @@ function renderNotices(task, why, comparison) {
       link('dead-letters', 'See the dead letters')),
     anomalies && h('p.notice', null,
       `The last run was unusual: ${anomalies}.`, hasRole('operator') && normalButton(task.id, task.run.id)),
-    [...new Set(task.warnings)].map((warning) => h('p.notice', null, renderSentence(warning))),
+    [...new Set([...task.warnings, ...changedValues])].map((warning) => h('p.notice', null, renderSentence(warning))),
   ];
 }
 

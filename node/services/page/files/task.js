@@ -3,16 +3,18 @@
 import { button, control, slowDown } from './act.js';
 import { get, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
-import { formatTask } from './form.js';
 import { h } from './dom.js';
+import { formatTask } from './form.js';
 import { hasRole } from './role.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
+import { renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
 import { renderEditor } from './task-edit.js';
 import { hasEnded, saveFile, taskAddress } from './task-parts.js';
 import { renderRuns } from './task-runs.js';
 import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
+import { findDifferingTasks } from './verdict.js';
 
 const RENAMED_PARTS = { errors: 'dead-letters', shards: 'runs' };
 
@@ -25,7 +27,7 @@ export async function task({ ref, part, query, mesh, refresh }) {
   const nameNode = (id) => mesh.nodes.find((node) => node.id === id)?.name ?? id;
   const context = { task: current, query, mesh, refresh, nameNode };
   const address = `#/tasks/${encodeURIComponent(ref)}`;
-  return tabs(renderHead(current), address, RENAMED_PARTS[part] ?? part, listParts(current), context);
+  return tabs(renderHead(current, mesh), address, RENAMED_PARTS[part] ?? part, listParts(current), context);
 }
 
 function listParts({ dead_letters: letters }) {
@@ -40,17 +42,19 @@ function listParts({ dead_letters: letters }) {
   ];
 }
 
-function renderHead(current) {
+function renderHead(current, mesh) {
   const tenant = current.tenant !== 'default' && ` / ${current.tenant}`;
+  const [badges] = renderStatus(current, findDifferingTasks(mesh));
+  const [schedule] = renderSchedule(current);
   return h('div.task-head', null,
     h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.id}`),
     h('div.title', null,
-      h('div.task-name', null, h('h1', null, current.name ?? current.id), renderState(current)),
+      h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
       h('div.actions', null, hasRole('operator') && renderButtons(current))),
     facts([
-      ['Source', renderEndpoint(current.source ?? { system: current.spec.source.plugin }, current.spec.source)],
-      ['Destination', current.spec.sink.map((sink, index) => renderEndpoint(current.sinks?.[index] ?? { system: sink.plugin }, sink))],
-      ['Schedule', current.spec.schedule ?? 'once'],
+      ['Source', renderEndpoint(current.source, current.spec.source)],
+      ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
+      ['Schedule', schedule],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));
 }
@@ -59,8 +63,6 @@ function renderEndpoint({ system, place, objects }, { connection }) {
   const where = connection ? h('a', { href: `#/connections/${connection}` }, connection) : place;
   return h('div', null, `${system} `, h('span.place', null, where, objects && ` › ${objects}`));
 }
-
-const renderState = (current) => state(current.state === 'scheduled' && current.last_run === 'failed' ? 'failing' : current.state);
 
 function renderButtons(current) {
   const act = (action, label, kind) => button(label, () => control(action, [current.id]), { kind });
