@@ -15,7 +15,9 @@ import pytest
 import pytest_asyncio
 
 from collect_node import AsyncClient
-from collect_node.schema.tasks import TERMINAL
+from collect_node.client.errors import ProblemError
+from collect_node.schema.tasks import TERMINAL, Task
+from node.cli.app import run_command
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
@@ -53,8 +55,15 @@ class Shop(NamedTuple):
         """Run a task, after a statement in the source, and wait for its end."""
         self.source.run(*filter(None, [statement]))
         await self.wait_until_idle(name)
-        await self.client.control_task(name, "run")
-        await self.wait_until_idle(name)
+        await self.wait_for_run(await self.client.control_task(name, "run"))
+
+    async def wait_for_run(self, task: Task) -> None:
+        async def has_ended() -> bool:
+            run = (await self.client.get_task(task.id, run=task.started_run)).run
+            return run is not None and run.state in TERMINAL
+
+        await wait_until(has_ended, f"a run of {task.name}", within=120)
+        await self.wait_until_idle(task.id)
 
     async def wait_until_idle(self, name: str) -> None:
         async def is_idle() -> bool:
@@ -210,8 +219,11 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
 async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
     for start, end in (("01-01", "02-01"), ("03-01", "04-01"), ("05-01", "06-01")):
         months = {"field": "updated_at", "from": f"2024-{start}", "to": f"2024-{end}"}
-        await shop.client.submit_task(make_task("history", "orders", "history", mode="range", range=months))
-        await shop.wait_until_idle("history")
+        spec = make_task("history", "orders", "history", mode="range", range=months)
+        await shop.wait_for_run(await shop.client.submit_task(spec))
+    for low, high, refusal in (("2024-01-05", "2024-01-09", "nothing is missing"), ("1", "9", "values of updated_at")):
+        with pytest.raises(ProblemError, match=refusal):
+            await shop.client.backfill_task("history", low, high)
     await shop.inspect("task-coverage", "have 2 gaps", "#/tasks/history")
     await shop.tab.page.locator(".coverage .selectable").first.click()
     await shop.inspect("task-backfill", "Up to (not included)")
@@ -223,7 +235,7 @@ async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
     )
 
 
-async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop) -> None:
+async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
     columns = "id bigint PRIMARY KEY, method text {}, amount numeric(10, 2) {}, currency text"
     shop.source.run(
         f"CREATE TABLE payments ({columns.format('', '')})",
@@ -238,6 +250,10 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop) -> 
     await shop.inspect("dead-letters", "9 dead letters, 2 causes", "#/dead-letters")
     by_column = {group.column: group for group in await shop.client.group_dead_letters("payments")}
     assert {column: group.count for column, group in by_column.items()} == {"method": 7, "amount": 2}
+    assert await asyncio.to_thread(run_command, ["task", "errors", "payments", "--causes", "--url", shop.url]) == 0
+    assert by_column["method"].cause in capsys.readouterr().out
+    with pytest.raises(ProblemError, match="no dead letter"):
+        await shop.client.discard_dead_letters("payments", ids=[])
     method, amount = (f'[data-key="{by_column[column].cause}"]' for column in ("method", "amount"))
     await shop.inspect("task-dead-letters", "Show all 7", "#/tasks/payments/dead-letters")
     async with shop.tab.page.expect_download() as download:
@@ -251,7 +267,7 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop) -> 
     await shop.tab.page.get_by_role("textbox", name="amount").fill("19.90")
     await shop.inspect("task-correct", "Correct the record")
     await shop.press("Replay the corrected record", "dialog")
-    await shop.tab.wait_for_text("1 record replayed")
+    await shop.tab.wait_for_text("8 dead letters")
     await shop.press("Discard", amount)
     await shop.press("Discard 1 dead letter", "dialog")
     await shop.tab.wait_for_text("7 dead letters")
@@ -297,8 +313,7 @@ async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop
     for text in (effects, " ".join(plan.warnings), " ".join(applied.warnings)):
         assert "a history is never replaced" in text
         assert "replaces everything" not in text
-    await shop.tab.visit("#/dead-letters")
-    await shop.client.delete_task("events")
+    await shop.client.control_task("events", "cancel")
 
 
 async def test_a_viewer_is_offered_no_action(shop: Shop) -> None:

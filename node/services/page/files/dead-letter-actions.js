@@ -8,8 +8,8 @@ import { formatValue, hasEnded, renderSentence, saveFile } from './task-parts.js
 
 const MAX_REPLAY_BYTES = 400 * 1024; // a node accepts 512 KiB of records at once
 const MAX_DIGITS = 15; // a longer number is sent as text, because JavaScript could round it
-const POLL_MS = 300;
-const MAX_POLLS = 100;
+const POLL_MS = 500;
+const MAX_POLLS = 240;
 
 /** Check whether a record has fields. Of one that could not be parsed, or is too large, only a text is kept. */
 export const isTable = (record) =>

@@ -37,18 +37,18 @@ const measureSeconds = (run) => (new Date(run.finished_at ?? Date.now()) - new D
 /** Show the figures of a run. */
 export function renderRunFacts(task, run) {
   const { read, written, skipped, dead } = run.records;
+  const speed = run.rate > 0 && h('small.below', null, `${amount(run.rate)} rows/s`);
   return [
     !run.finished_at && !task.changes && run.progress !== null && bar(run.progress),
     facts([
       ['State', state(run.state)],
       ['Started', run.started_at && localTime(run.started_at)],
-      ['Duration', run.started_at && duration(measureSeconds(run))],
+      ['Duration', run.started_at && [duration(measureSeconds(run)), speed]],
       ['Time left', run.eta_s !== null && duration(run.eta_s)],
       ['Read', [count(read, 'row'), run.bytes > 0 && h('small.below', null, bytes(run.bytes))]],
       ['Written', count(written, 'row')],
       ['Filtered out', skipped > 0 && count(skipped, 'row')],
       ['Rejected', dead > 0 && count(dead, 'row')],
-      ['Speed', run.rate > 0 && `${amount(run.rate)} rows/s`],
     ]),
   ];
 }
