@@ -235,7 +235,9 @@ async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
     )
 
 
-async def test_dead_letters_are_corrected_replayed_and_discarded(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_dead_letters_are_corrected_replayed_and_discarded(
+    shop: Shop, capsys: pytest.CaptureFixture[str]
+) -> None:
     columns = "id bigint PRIMARY KEY, method text {}, amount numeric(10, 2) {}, currency text"
     shop.source.run(
         f"CREATE TABLE payments ({columns.format('', '')})",
