@@ -122,7 +122,7 @@ def _render_task_lists(
     snapshot: Snapshot, ui: UiState, states: Mapping[str, int], lines_left: int
 ) -> Iterable[RenderableType]:
     """Render the streams and the shards. If there is room for only one list, it is the one with the focus."""
-    streams, on_streams = view.build_stream_rows(snapshot.streams), ui.focus == "streams"
+    streams, on_streams = view.build_stream_rows(snapshot), ui.focus == "streams"
     stream_lines = min(len(streams), (lines_left + 1) // 2 - BORDER_LINES)
     if lines_left < 2 * (BORDER_LINES + 1):
         stream_lines = max(1, lines_left - BORDER_LINES) if on_streams else 0

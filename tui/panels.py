@@ -225,13 +225,13 @@ def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
 
 
 def render_streams(rows: Sequence[StreamRow], *, height: int, cursor: int | None) -> Listing[StreamRow]:
-    columns = ("stream", "state", "read", "key", "cursor", "records", "")
+    columns = ("stream", "state", "read", "key", "cursor", "records", "lag", "")
     title = f"streams  {format_counts(row.state for row in rows)}"
     return Listing(columns, rows, _render_stream_cells, cursor, title, height)
 
 
 def _render_stream_cells(row: StreamRow) -> Cells:
-    details = map(render_plain, (row.mode, row.key, row.cursor, row.records, row.note))
+    details = map(render_plain, (row.mode, row.key, row.cursor, row.records, row.lag, row.note))
     return [render_plain(row.name), render_state(row.state), *details]
 
 

@@ -2,14 +2,14 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
-from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, StreamStatus, Task, TaskEndpoint
+from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
 
 Screen = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
@@ -44,7 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     cluster: Cluster | None = None
     tasks: tuple[Task, ...] = ()
     task: Task | None = None
-    streams: tuple[StreamStatus, ...] = ()
+    streams: tuple[StreamDetail, ...] = ()
     shards: tuple[Shard, ...] = ()
     events: tuple[str, ...] = ()
     history: tuple[float, ...] = ()
@@ -160,6 +160,7 @@ class StreamRow(NamedTuple):
     key: str
     cursor: str
     records: str
+    lag: str
     note: str
 
 
@@ -336,8 +337,8 @@ def format_endpoint(endpoint: TaskEndpoint) -> str:
     return " ".join(filter(None, (endpoint.system, endpoint.place, endpoint.objects)))
 
 
-def build_stream_rows(streams: Iterable[StreamStatus]) -> list[StreamRow]:
-    """Return a row for each stream, those with a problem first."""
+def build_stream_rows(snapshot: Snapshot) -> list[StreamRow]:
+    """Return a row for each stream of the open task, those with a problem first."""
     rows = [
         StreamRow(
             name=stream.name or "(all)",
@@ -345,12 +346,23 @@ def build_stream_rows(streams: Iterable[StreamStatus]) -> list[StreamRow]:
             mode=stream.mode or "-",
             key=", ".join(stream.key) or "-",
             cursor=f"{stream.cursor_field} {format_position(stream.cursor)}" if stream.cursor_field else "-",
-            records=format_number(stream.records.written),
+            records=format_number(stream.rows),
+            lag=_format_stream_lag(stream, snapshot.task),
             note="; ".join(filter(None, (stream.error, _format_dead_letters(stream.dead_letters), *stream.warnings))),
         )
-        for stream in streams
+        for stream in snapshot.streams
     ]
     return sorted(rows, key=lambda row: (not row.note, row.name))
+
+
+def _format_stream_lag(stream: StreamDetail, task: Task | None) -> str:
+    """Format the replication lag of a stream, or else the age of its copy."""
+    if stream.lag_s is not None:
+        return format_duration(stream.lag_s)
+    if stream.copied_at is None or task is None:
+        return "-"
+    age = datetime.fromisoformat(task.as_of) - datetime.fromisoformat(stream.copied_at)
+    return format_duration(max(0, age.total_seconds()))
 
 
 def _format_dead_letters(count: int) -> str:

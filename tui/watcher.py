@@ -88,10 +88,9 @@ class MeshWatcher:
         if ui.page is not None:
             return {"page": ui.page, "lines": tuple(await self._fetch_page_lines(ui.page))}
         if ui.screen == "task":
-            task = await self.client.get_task(ui.ref)
             return {
-                "task": task,
-                "streams": tuple(task.streams),
+                "task": await self.client.get_task(ui.ref),
+                "streams": tuple(await self.client.get_streams(ui.ref)),
                 "shards": tuple(await self.client.preview_shards(ui.ref)),
             }
         tasks, unsorted = await self._fetch_tasks(ui, cluster, rows)

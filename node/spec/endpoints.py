@@ -43,6 +43,8 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
         objects = objects or path.rpartition("/")[2]
     if objects == "{stream}":
         objects = ""
+    if not objects and (schema := _format_names(table.get("schema"), "schema")):
+        objects = f"schema {schema}"
     return TaskEndpoint(
         plugin=plugin,
         system=SYSTEM_NAMES.get(system, system.capitalize()),

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import pytest
 from rich.console import Console
 
-from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamStatus, TaskEndpoint
+from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamDetail, TaskEndpoint
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui.frame import render_frame
 from tui.keys import handle_key
@@ -144,7 +144,7 @@ def test_a_task_shows_its_source_its_sink_and_its_streams(width: int, height: in
     task = make_task(
         "shop", run=None, source=source, sinks=[TaskEndpoint(plugin="parquet", system="Parquet", place="lake")]
     )
-    streams = [StreamStatus(name=f"table{n:02}", state="succeeded", cursor_field="id", cursor=n) for n in range(40)]
+    streams = [StreamDetail(name=f"table{n:02}", state="succeeded", cursor_field="id", cursor=n) for n in range(40)]
     snapshot = make_snapshot(tasks=(task,), task=task, streams=tuple(streams))
     listing = "\n".join(render_lines(snapshot, UiState(), width=width, height=height))
     assert ("PostgreSQL shop  Parquet lake" if width == 200 else "PostgreSQL → Parquet") in listing

@@ -1,15 +1,17 @@
 // Builds elements, and changes what is shown into what should be. Text is always text: nothing here reads HTML.
 
 const HANDLERS = ['onclick', 'onchange', 'oninput', 'onsubmit', 'onkeydown', 'onpointermove', 'onpointerleave'];
+const PROPERTIES = [...HANDLERS, 'checked', 'value', 'disabled'];
 
-const present = (children) =>
-  children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false);
+const isPresent = (value) => value !== null && value !== undefined && value !== false;
+
+const flatten = (children) => children.flat(Infinity).filter(isPresent);
 
 const fill = (node, props, children) => {
-  node.append(...present(children));
+  node.append(...flatten(children));
   for (const [name, value] of Object.entries(props ?? {})) {
-    if (HANDLERS.includes(name) || name === 'checked' || name === 'value' || name === 'disabled') node[name] = value;
-    else if (value !== null && value !== undefined && value !== false) node.setAttribute(name, value === true ? '' : value);
+    if (PROPERTIES.includes(name)) node[name] = value;
+    else if (isPresent(value)) node.setAttribute(name, value === true ? '' : value);
   }
   return node;
 };
@@ -22,15 +24,16 @@ export const h = (tag, props, ...children) => {
   return fill(node, props, children);
 };
 
+/** Build an SVG element, as `h` does for HTML. */
 export const svg = (name, props, ...children) =>
   fill(document.createElementNS('http://www.w3.org/2000/svg', name), props, children);
 
-const sameKind = (old, next) =>
+const isSameKind = (old, next) =>
   old.nodeName === next.nodeName && (old.dataset?.key ?? '') === (next.dataset?.key ?? '');
 
 /** Give `parent` these children. Elements that stay keep their focus, their selection and what was typed. */
 export const patch = (parent, children) => {
-  const next = present(children);
+  const next = flatten(children);
   next.forEach((child, at) => {
     const old = parent.childNodes[at];
     if (!old) parent.append(child);
@@ -38,7 +41,7 @@ export const patch = (parent, children) => {
     else if (typeof child === 'string') {
       if (old.nodeType !== Node.TEXT_NODE) old.replaceWith(child);
       else if (old.data !== child) old.data = child;
-    } else if (!sameKind(old, child)) old.replaceWith(child);
+    } else if (!isSameKind(old, child)) old.replaceWith(child);
     else if (old.nodeType === Node.TEXT_NODE) {
       if (old.data !== child.data) old.data = child.data;
     } else update(old, child);

@@ -15,6 +15,7 @@ import { countTasks, judgeData, judgeNodes, runChecks } from './verdict.js';
 const MAX_NAMES = 5; // in one problem
 const MAX_ROWS = 6;
 const VERDICT_ICONS = { good: 'check', failed: 'failed', warning: 'warning', paused: 'clock', idle: 'clock' };
+const RULE_TABS = { dead_letters: '/dead-letters', diff: '/compare', stopped: '/streams' };
 const RULE_LABELS = {
   anomaly: 'unusual',
   change_lag: 'lagging',
@@ -70,7 +71,8 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
   const text = isAlike ? [rule === 'diff' && cause, detail].filter(Boolean).join(': ') : cause;
   const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
-  const address = rule === 'dead_letters' ? '#/dead-letters' : total === 1 && `#/tasks/${tasks[0][0]}`;
+  const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';
+  const address = tasks.length === 1 ? `#/tasks/${tasks[0][0]}${RULE_TABS[rule] ?? ''}` : ofAllTasks;
   return renderProblemRow(id, state(tone, RULE_LABELS[rule] ?? rule),
     [h('p', null, links), h('p.quiet', null, prose(capitalize(text)))],
     address && h('a.button', { href: address }, 'Review'));

@@ -115,7 +115,8 @@ const editSetting = async (all, setting) => {
       await changeSetting(all, key, draft.value, form.get('expires').trim() || null);
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
-      await save(drawProblem(error, 'The setting was not changed'));
+      const errors = error.errors.map((item) => ({ ...item, pointer: item.pointer?.replace(/^\/[^/]*/, '') }));
+      await save(drawProblem({ message: error.message, errors }, 'The setting was not changed'));
     }
   };
   await save(null);

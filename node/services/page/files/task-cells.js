@@ -44,16 +44,14 @@ const describeCron = (cron, timezone) => {
   return `${days} ${hour.padStart(2, '0')}:${minute.padStart(2, '0')} ${zone}`;
 };
 
-const describeSchedule = ({ spec, source, changes }) => {
+const describeSchedule = ({ spec }) => {
   const { schedule, after, timezone = 'UTC' } = spec;
   if (schedule?.startsWith('every ')) {
     return capitalize(schedule).replace(/(\d) ?([smhdw])\b/g, (_, digit, unit) => `${digit} ${INTERVAL_UNITS[unit]}`);
   }
   if (schedule) return describeCron(schedule, timezone) ?? h('code', null, schedule);
   if (after) return `After ${after.join(', ')}`;
-  const idleTimeout = spec.source.idle_timeout;
-  const followsLog = changes || source.plugin.endsWith('-changes');
-  return idleTimeout === 'never' || (followsLog && idleTimeout === undefined) ? 'Continuous' : 'Once';
+  return spec.source.idle_timeout === 'never' ? 'Continuous' : 'Once';
 };
 
 /** Show when a task runs, and when it runs next. */
