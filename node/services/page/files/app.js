@@ -1,37 +1,29 @@
 // Chooses the view by the address, and keeps it up to date.
 
 import { attempt, onChange } from './act.js';
-import { alerts } from './alerts.js';
 import { Problem, get } from './api.js';
-import { connections } from './connections.js';
-import { deadLetters } from './dead-letters.js';
 import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation } from './navigation.js';
-import { newTask } from './new.js';
-import { nodes } from './nodes.js';
-import { overview } from './overview.js';
 import { setRole } from './role.js';
-import { settings } from './settings.js';
 import { card, duration, emptyState, prose } from './show.js';
-import { task } from './task.js';
-import { tasks } from './tasks.js';
 
-/** The first part of the address -> a function of {page, ref, part, query, mesh, refresh} that returns elements. */
+/**
+ * The first part of the address -> the module of its view, and the function in it. A module is loaded on first use.
+ * The function takes {page, ref, part, query, mesh, refresh}, and returns elements.
+ */
 const VIEWS = {
-  '': overview,
-  alerts,
-  connections,
-  'dead-letters': deadLetters,
-
-  mesh: nodes,
-
-  new: newTask,
-
-  settings,
-  tasks: (context) => (context.ref ? task(context) : tasks(context)),
+  '': ['./overview.js', 'overview'],
+  alerts: ['./alerts.js', 'alerts'],
+  connections: ['./connections.js', 'connections'],
+  'dead-letters': ['./dead-letters.js', 'deadLetters'],
+  mesh: ['./nodes.js', 'nodes'],
+  new: ['./new.js', 'newTask'],
+  settings: ['./settings.js', 'settings'],
+  tasks: ['./tasks.js', 'tasks'],
 };
+const TASK_VIEW = ['./task.js', 'task'];
 const RENAMED_PAGES = { nodes: 'mesh' };
 const MIN_REFRESH_MS = 2000;
 const MAX_REFRESH_MS = 6000;
@@ -85,11 +77,21 @@ const renderProblem = (error) => {
   return renderOutage(error);
 };
 
+const loadView = async ({ page, ref }) => {
+  if (!Object.hasOwn(VIEWS, page)) return () => renderNotFound();
+  const [file, name] = page === 'tasks' && ref ? TASK_VIEW : VIEWS[page];
+  try {
+    return (await import(file))[name];
+  } catch (error) {
+    if (!(error instanceof TypeError)) throw error;
+    throw new Problem({ status: 0, detail: 'This view could not be loaded from the node. Reload the page.' });
+  }
+};
+
 const renderView = async (address) => {
   try {
-    await readMesh();
-    if (!Object.hasOwn(VIEWS, address.page)) return renderNotFound();
-    return await VIEWS[address.page]({ ...address, mesh, refresh });
+    const [view] = await Promise.all([loadView(address), readMesh()]);
+    return await view({ ...address, mesh, refresh });
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
     return renderProblem(error);

@@ -98,6 +98,9 @@ const drawValueFields = ({ schema, value }, draft) => {
   return drawFields(resolved, draft.value, { definitions, first: Object.keys(resolved.properties).slice(0, 4) });
 };
 
+/** The pointer of an error begins with the key of the setting, which the title of the dialog already names. */
+const removeKey = (item) => ({ ...item, pointer: item.pointer?.replace(/^\/[^/]*/, '') });
+
 const editSetting = async (all, setting) => {
   const draft = {};
   const fields = [
@@ -115,8 +118,7 @@ const editSetting = async (all, setting) => {
       await changeSetting(all, key, draft.value, form.get('expires').trim() || null);
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
-      const errors = error.errors.map((item) => ({ ...item, pointer: item.pointer?.replace(/^\/[^/]*/, '') }));
-      await save(drawProblem({ message: error.message, errors }, 'The setting was not changed'));
+      await save(drawProblem({ message: error.message, errors: error.errors.map(removeKey) }, 'The setting was not changed'));
     }
   };
   await save(null);

@@ -51,7 +51,8 @@ const describeSchedule = ({ spec }) => {
   }
   if (schedule) return describeCron(schedule, timezone) ?? h('code', null, schedule);
   if (after) return `After ${after.join(', ')}`;
-  return spec.source.idle_timeout === 'never' ? 'Continuous' : 'Once';
+  const idleTimeout = spec.source.idle_timeout ?? spec.source.idle; // a stored spec has the option's former name
+  return idleTimeout === 'never' ? 'Continuous' : 'Once';
 };
 
 /** Show when a task runs, and when it runs next. */
