@@ -81,7 +81,9 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
                 assert response.status == 200
                 assert response.headers["Content-Security-Policy"] == SECURITY_HEADERS["Content-Security-Policy"]
                 text = await response.text()
-                assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=|https?://(?!www\.w3\.org)", text)
+                assert not re.search(r"<script(?![^>]* src=)|<style| style=| on\w+=", text)
+                hosts = re.findall(r"https?://([^/\s'\"`]+)", text)  # forms show example addresses
+                assert all(host == "www.w3.org" or host.endswith(".example.org") for host in hosts)
         async with http.get("/page/..%2fservice.py") as response:
             assert response.status == 404
     assert "unsafe" not in SECURITY_HEADERS["Content-Security-Policy"]
