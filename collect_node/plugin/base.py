@@ -37,6 +37,7 @@ from collect_node.plugin.data import (
     Position,
     Record,
     RunSummary,
+    SelectorMatches,
     ShardPlan,
     SinkContent,
     SinkContext,
@@ -128,6 +129,8 @@ class Source(Plugin[OptionsT]):
             they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
         captures_changes: It follows the log of a database, and its batches are those of the module `changes`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
+        compares_runs: Each run reads everything and compares it with the last, as a crawl does. So a full task has a
+            state too, and every stream can be incremental. Set `tracks_changes` as well.
         deduplicates_overlap: The source honours `Since.lag`, so a task may set `lag` although a sink has no key.
         misses_late_commits: The cursor may pass rows of open transactions, so a task without `lag` gets a warning.
         limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
@@ -155,6 +158,7 @@ class Source(Plugin[OptionsT]):
     resumes_last_run: ClassVar[bool] = False
     captures_changes: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
+    compares_runs: ClassVar[bool] = False
     deduplicates_overlap: ClassVar[bool] = False
     misses_late_commits: ClassVar[bool] = False
     limits_own_rate: ClassVar[bool] = False
@@ -211,6 +215,10 @@ class Source(Plugin[OptionsT]):
 
     async def list_omissions(self) -> list[str]:
         """Describe data that the user may expect the source to read, but that it leaves out."""
+        return []
+
+    def list_selector_matches(self) -> list[SelectorMatches]:
+        """For `collect try`: tell what each selector of the options has found since `collect` was last called."""
         return []
 
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:

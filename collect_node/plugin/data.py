@@ -412,6 +412,16 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     schema: Schema = Schema()
 
 
+class SelectorMatches(msgspec.Struct):
+    """What a selector has found. `name`: its field or option. It has found a value in `found` of `tried` places."""
+
+    name: str
+    selector: str
+    found: int = 0
+    tried: int = 0
+    example: str = ""
+
+
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     """Selects the records of `task` that a sink must delete, by their `field`: a person's records, or expired ones.
 

@@ -19,6 +19,7 @@ from node.cli.show import format_streams
 from node.cli.spec_files import read_specs
 
 if TYPE_CHECKING:
+    from collect_node.plugin.data import SelectorMatches
     from node.config.config import Config
     from node.core.protocol.jobs import Job
     from node.execution.plugins import JobPlugins
@@ -41,7 +42,8 @@ def try_task(
 ) -> int:
     """Connect to the source of a task and show its first records. Needs no node, and writes nothing.
 
-    It also shows the type of each field, and the column that the sink would create for it.
+    It also shows the type of each field, and the column that the sink would create for it. For a crawl, it shows
+    what each selector finds.
 
     It uses the folders and secrets that a node would have if you started it here.
 
@@ -164,6 +166,15 @@ def _format_value(value: Any) -> str:
     return "-" if value is None else format_json(value)
 
 
+def _describe_selector(matches: "SelectorMatches") -> dict[str, str]:
+    found = (
+        f"{matches.found or 'nothing in'}{' of' if matches.found else ''} {matches.tried}"
+        if matches.tried
+        else "not tried"
+    )
+    return {"for": matches.name, "selector": matches.selector, "finds": found, "example": matches.example[:60]}
+
+
 def _print_sample(result: "Sample") -> None:
     print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
     if result.streams:
@@ -176,6 +187,8 @@ def _print_sample(result: "Sample") -> None:
             for name, kind in result.fields.items()
         ]
         print(f"\n{format_table(rows)}")
+    if result.selectors:
+        print(f"\n{format_table([*map(_describe_selector, result.selectors)])}")
     if not result.records:
         print("\nthe source has no records for this task")
     else:

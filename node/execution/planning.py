@@ -320,6 +320,7 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
+    has_cursor |= source.compares_runs
     stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
     reset = max((at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name)), default=0)
     identity = streams.hash_stream_rules(spec, name, plugins.registry)

@@ -474,7 +474,7 @@ class JobPlugins:
         """Whether a run depends on what earlier runs have collected."""
         spec = decode_job_spec(self.job.spec)  # not that of one stream
         source = self._host.registry.get_source(self.source)
-        return spec.mode != "full" or (source.tracks_changes and source.modes == {"full"})
+        return spec.mode != "full" or source.compares_runs
 
     def _resolve_options(
         self,

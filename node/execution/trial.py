@@ -10,6 +10,7 @@ import msgspec
 
 from collect_node.plugin import CollectContext, Field, Permanent, Range, Record, Schema, ShardPlan, Since, Source
 from collect_node.plugin.changes import ChangeContext
+from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.values import infer_type
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
@@ -48,7 +49,8 @@ class Sample(msgspec.Struct, kw_only=True):
     `fields`: name -> type. `left_out`: reason -> number. `note`: why there are not more records.
     `columns`: for each sink with typed columns, by its plugin: field -> the type that it would store.
     `streams`: how each stream would be collected. `stream`: the one from which the records are.
-    `warnings`: how a run could harm the source.
+    `warnings`: how a run could harm the source, and the selectors that find nothing.
+    `selectors`: what each selector of a crawl has found.
     """
 
     source: str
@@ -62,6 +64,7 @@ class Sample(msgspec.Struct, kw_only=True):
     stream: str = ""
     columns: dict[str, dict[str, str]] = {}
     warnings: list[str] = []
+    selectors: list[SelectorMatches] = []
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -94,10 +97,15 @@ async def read_sample(
     except TimeoutError:
         if not limit.expired():
             raise
-        if not (result.records or result.left_out):
+        if not (result.records or result.left_out or any(each.tried for each in result.selectors)):
             raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
         result.note = f"No more records came within {timeout:g} seconds."
     del result.records[max_records:]
+    result.warnings += [
+        f"{each.name}: the selector {each.selector!r} finds nothing"
+        for each in result.selectors
+        if each.tried and not each.found
+    ]
     result.note = result.note or _describe_unused_types(result, plugins.spec)
     return result
 
@@ -110,7 +118,10 @@ async def _sample_streams(
         plans = await source.plan(narrowed.build_request())
         result.stream, result.shards = narrowed.stream_name, len(plans)
         if queues or plugins.replayable:
-            await _fill_sample(result, source, narrowed, plans, max_records)
+            try:
+                await _fill_sample(result, source, narrowed, plans, max_records)
+            finally:  # also when the time is up
+                result.selectors += source.list_selector_matches()
         else:
             result.note = QUEUE_NOTE
         if result.records:
@@ -177,6 +188,13 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
     result.records = [
         {short: format_value(record[name]) for name, short in names.items() if record.get(name) is not None}
         for record in result.records
+    ]
+    result.warnings = [*map(format_value, result.warnings[:MAX_FIELDS])]
+    result.selectors = [
+        SelectorMatches(
+            format_value(each.name), format_value(each.selector), each.found, each.tried, format_value(each.example)
+        )
+        for each in result.selectors[:MAX_FIELDS]
     ]
     result.left_out = {format_value(reason): count for reason, count in result.left_out.items()}
     return result

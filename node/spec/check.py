@@ -377,7 +377,7 @@ def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
 def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
     """Check [incremental]. A source that tracks what is new on its own needs none."""
     continues = source is not None and source.resumes_last_run
-    if continues and spec.incremental is not None:
+    if (continues or (source or Source).compares_runs) and spec.incremental is not None:
         problems.add(
             "/incremental",
             "has no meaning for this source: each run continues where the last one ended",

@@ -77,7 +77,8 @@ def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:
 
 def uses_position(spec: TaskSpec, rule: StreamSpec, registry: PluginRegistry) -> bool:
     """Check whether the task wants a stream to continue at the position where its last run ended."""
-    resumes = registry.get_source(spec.source["plugin"]).resumes_last_run
+    source = registry.get_source(spec.source["plugin"])
+    resumes = source.resumes_last_run or source.compares_runs
     return resumes and spec.mode == "incremental" and rule.mode not in ("full", "replace")
 
 
@@ -99,7 +100,10 @@ def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether a sink of a task with a single stream has no key, and would upsert with that of the source."""
     if not knows_keys(source := registry.get_source(spec.source["plugin"])) or source.captures_changes:
         return False
-    rule, incremental = StreamSpec(), spec.incremental is not None
+    rule, incremental = (
+        StreamSpec(),
+        spec.incremental is not None or (source.compares_runs and spec.mode == "incremental"),
+    )
     keyless = (table for table in spec.sink if not table.get("key"))
     return any(
         _choose_sink_mode(registry.get_sink(table["plugin"]), table, rule, incremental=incremental) == "upsert"
@@ -121,7 +125,8 @@ def choose_stream_settings(
 
     """
     rule, warnings = merge_stream_rules(spec, name), []
-    field = _POSITION if name and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
+    compares = registry.get_source(spec.source["plugin"]).compares_runs
+    field = _POSITION if (name or compares) and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
     if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
         if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
             raise Permanent(
@@ -140,7 +145,7 @@ def choose_stream_settings(
             raise Permanent(
                 f"upsert needs a key, but {keyless}; set key to the fields that identify a record", code="key"
             )
-        appends = not required and (not name or rule.cursor or rule.mode == "incremental")
+        appends = not required and (not name or compares or rule.cursor or rule.mode == "incremental")
         field, modes = field if appends else "", ["" if index in lacking else mode for index, mode in enumerate(modes)]
         warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
     if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again

@@ -14,7 +14,8 @@ from plugins.registry import PluginRegistry
 _FILE_OPTIONS = ("hive_partitioning",)
 _NEW_OPTIONS: dict[str, dict[str, tuple[str, ...]]] = {
     "source": {
-        "crawl": ("max_lost_pages",), "csv": (*_FILE_OPTIONS, "infer"), "json": (*_FILE_OPTIONS, "types"),
+        "crawl": ("max_lost_pages", "follow", "store", "items", "jsonld", "table", "detail", "types", "key", "streams"),
+        "csv": (*_FILE_OPTIONS, "infer"), "json": (*_FILE_OPTIONS, "types"),
         "jsonl": (*_FILE_OPTIONS, "types"), "lines": _FILE_OPTIONS, "parquet": _FILE_OPTIONS,
         "mongodb": ("timeout",), "mongodb-changes": ("timeout",),
     },
@@ -41,6 +42,8 @@ def list_new_features(spec: TaskSpec) -> Iterator[str]:
     yield from _list_new_options("source", spec.source, "/source")
     if spec.source["plugin"] == "mongodb" and "collection" not in spec.source:
         yield "/source"
+    elif spec.source["plugin"] == "crawl" and spec.mode != "full":
+        yield "/mode"
     elif spec.source["plugin"] in _CHANGE_SOURCES:
         yield "/source/plugin"
     for index, table in enumerate(spec.transform):

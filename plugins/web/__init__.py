@@ -5,6 +5,9 @@
     urls      the normal form of each URL, and which URLs belong to a crawl
     frontier  which URLs are known and which are next; survives the death of a node
     losses    compares a crawl with the last published one, so that a partial crawl never replaces it
+    items     turns the items of pages into records, each once, and compares them with the last crawl
+    history   stores what a crawl has found, for the next one
+    review    judges a finished crawl: broken selectors, lost pages, deleted items
     visitor   fetches a page, with the help of the next five modules
     client    sends requests politely: robots.txt, delays, cookies
     login     logs in with a form, and again when the session expires
@@ -12,6 +15,8 @@
     parameters  removes session ids from links
     downloads  stores the files that records link to
     page      takes fields and links out of a page or a sitemap
+    selectors, extraction, structured
+              the forms of selectors, their use on a page, and JSON-LD and tables
     feed      RSS and Atom
 
 Each site is one shard, and a shard follows no link to another site. So no two nodes visit the same page, and they need

@@ -91,13 +91,13 @@ class _Server:
         self.next_request_at = 0.0
         self.is_private: bool | None = None
 
-    async def wait_for_delay(self) -> None:
+    async def wait_for_delay(self, crawls: int = 1) -> None:
         if self.next_request_at:
             async with self.lock:
                 while (left := self.next_request_at - time.monotonic()) > 0:
                     await asyncio.sleep(left)
         if self.delay:
-            self.next_request_at = time.monotonic() + self.delay
+            self.next_request_at = time.monotonic() + self.delay * crawls
 
 
 class SiteClient:
@@ -115,6 +115,8 @@ class SiteClient:
         self.echoes = EchoFilter(context)
         self.cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
         self.bytes = 0
+        self.crawls = 1
+        """How many crawls of the task visit the same servers. Each waits that many delays."""
 
     def fork_session(self) -> "SiteClient":
         """Return a client with the same limits and no cookies."""
@@ -192,7 +194,7 @@ class SiteClient:
         robots = server.robots if request.obeys_robots else None
         if robots is not None and not robots.can_fetch(request.url, self.options.user_agent):
             raise Permanent(f"{request.url.partition('?')[0]}: {FORBIDDEN_REASON}", code="robots")
-        async with throttle_request(self.context, server.wait_for_delay) as report_status:
+        async with throttle_request(self.context, lambda: server.wait_for_delay(self.crawls)) as report_status:
             self.context.metrics.count("requests")
             built, cookies = self._build_request(request), self.cookies
             with translate_http_errors(built):

@@ -7,18 +7,17 @@ Otherwise the page gets one more request before it becomes a dead letter.
 
 A record always has the URL from which its content came. A redirect only adds its target to the frontier.
 
-A finished shard is compared with the last published crawl (`plugins.web.losses`), and fails if it has lost pages. To
-find that crawl, each plan puts its own name into `source_state`, and each finished shard stores its last position under
-that name in the durable cache. The node passes on only the state of published runs. There is none after the task has
-changed, or after a crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
+The items of a page are taken one by one, each with its detail page, and a batch may end between two of them. The page
+counts as visited only after the last. A finished shard is compared with the last published crawl; see
+`plugins.web.review`.
 """
 
 import asyncio
 import contextlib
-import hashlib
+import itertools
 import time
-from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -35,19 +34,25 @@ from collect_node.plugin import (
     Record,
     Rejected,
     Retryable,
+    Schema,
     ShardPlan,
     Source,
+    Stream,
 )
-from collect_node.plurals import format_count
+from collect_node.plugin.data import SelectorMatches
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.session import MAX_REDIRECTS
-from plugins.web.frontier import RECORDED_KINDS, SEGMENT_TTL, CrawlResult, Frontier
-from plugins.web.losses import CrawlResults, compare_crawls, compare_crawls_after_edit, list_failed_urls, was_url_read
-from plugins.web.options import CrawlOptions
+from plugins.web.extraction import Item
+from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
+from plugins.web.history import CrawlHistory
+from plugins.web.items import ItemRecorder, SelectorTally, has_value, hash_value
+from plugins.web.losses import was_url_read
+from plugins.web.options import CrawlOptions, StreamOptions, choose_key, has_items, is_url_pattern
 from plugins.web.page import WebPage
-from plugins.web.urls import CrawlScope, get_site, is_login_url, normalize_url
-from plugins.web.visitor import NOT_FOUND_REASON, REFUSED_REASON, PageFetcher, VisitOutcome
+from plugins.web.review import LOST_PAGES_REMEDY, CrawlReview
+from plugins.web.urls import CrawlScope, compile_path_patterns, get_site, is_login_url, may_be_start, normalize_url
+from plugins.web.visitor import REFUSED_REASON, PageFetcher, VisitOutcome, is_page_gone
 
 PREFETCH_FACTOR = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
@@ -56,24 +61,22 @@ MAX_WARM_SITES = 8
 """The number of sites warmed up before a run. The shards of other sites may start much later."""
 RETRY_DELAY = 1.0
 """Seconds between a failed request and its retry."""
-MAX_PROBES = 10
-"""How many missing pages are requested to see whether a site that has shrunk has really removed them."""
-LOST_PAGES_REMEDY = (
-    "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
-)
-_decode_page = msgspec.msgpack.Decoder(WebPage).decode
+MAX_DETAILS = 64
+"""Detail pages of one list page that are requested ahead."""
+_decode_page = msgspec.json.Decoder(WebPage).decode
 
 
 class CrawlSource(Source[CrawlOptions]):
     """Pages of web sites, found by their links or in sitemaps."""
 
+    modes = frozenset({"full", "incremental"})
     limits_own_rate = True
     writes_paths = True
     deterministic = False
     operational_options = frozenset(
         {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "timeout", "user_agent"}
     )
-    tracks_changes = True
+    tracks_changes = compares_runs = True
 
     @staticmethod
     def list_hosts(options: CrawlOptions) -> list[str]:
@@ -88,9 +91,26 @@ class CrawlSource(Source[CrawlOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._seeds: defaultdict[str, list[str]] = defaultdict(list)
-        """Key of a shard -> where it starts."""
+        """Hash of a site -> where its shards start."""
         for url in filter(None, map(normalize_url, self.options.urls)):
-            self._seeds[_hash_value("" if self.options.hosts else get_site(url))].append(url)
+            self._seeds[hash_value("" if self.options.hosts else get_site(url))].append(url)
+        self._streams = {f".{hash_value(name)}": name for name in self.options.streams} or {"": ""}
+        """What the key of a shard has after its site -> its stream."""
+        self._tally: SelectorTally | None = None
+
+    @staticmethod
+    def has_streams(options: CrawlOptions) -> bool:
+        return bool(options.streams)
+
+    async def list_streams(self) -> list[str]:
+        return list(self.options.streams)
+
+    async def describe_stream(self, name: str) -> Stream:
+        stream = self.options.streams.get(name) if self.options.streams else self.options
+        return Stream(name=name, schema=Schema(key=tuple(choose_key(stream)) if stream else ()))
+
+    def list_selector_matches(self) -> list[SelectorMatches]:
+        return self._tally.list_matches() if self._tally else []
 
     async def warm_up(self) -> None:
         for seeds in list(self._seeds.values())[:MAX_WARM_SITES]:
@@ -98,21 +118,27 @@ class CrawlSource(Source[CrawlOptions]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Plan a shard for each site. Its `end` carries the name of this crawl and a reference to the last one."""
-        name = _hash_value([request.task, request.run])
+        name = hash_value([request.task, request.run])
         self.source_state = {"crawl": name}
         return [
-            ShardPlan(key=key, end=[name, _find_last_crawl(request, key)], affinity=get_site(seeds[0]))
-            for key, seeds in self._seeds.items()
+            ShardPlan(
+                key=site + suffix, end=[name, _find_last_crawl(request, site + suffix)], affinity=get_site(seeds[0])
+            )
+            for suffix, stream in self._streams.items()
+            if request.stream in ("", stream)
+            for site, seeds in self._seeds.items()
         ]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        seeds = self._seeds[context.shard.key]
-        async with (
-            contextlib.aclosing(PageFetcher(self.context, seeds, is_preview=context.is_preview)) as visitor,
-            contextlib.aclosing(_Crawl(self.context, seeds, visitor).read_batches(context)) as batches,
-        ):
-            async for batch in batches:
-                yield batch
+        site, dot, stream = context.shard.key.partition(".")
+        own = msgspec.structs.replace(self.context, options=self.options.select_stream(self._streams[dot + stream]))
+        async with contextlib.aclosing(PageFetcher(own, self._seeds[site], is_preview=context.is_preview)) as visitor:
+            visitor.client.crawls = len(self._streams)
+            crawl = _Crawl(own, self._seeds[site], visitor)
+            self._tally = crawl.tally
+            async with contextlib.aclosing(crawl.read_batches(context)) as batches:
+                async for batch in batches:
+                    yield batch
 
 
 def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:
@@ -125,7 +151,7 @@ def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] 
     if not request.replaced_positions:
         return [None]
     return [
-        position for old, position in request.replaced_positions.items() if old == key or _hash_value("") in (old, key)
+        position for old, position in request.replaced_positions.items() if old == key or hash_value("") in (old, key)
     ]
 
 
@@ -135,6 +161,21 @@ class _Visit(NamedTuple):
     cached_page: WebPage | None
     started: float
     outcome: "asyncio.Task[VisitOutcome]"
+
+
+class _ItemEntry(msgspec.Struct):
+    """An item of the page at this URL and depth. `repeats`: counts the keys of that page."""
+
+    page: str
+    depth: int
+    item: Item
+    repeats: Counter[str]
+
+
+async def _cancel_visits(visits: Collection[_Visit]) -> None:
+    for visit in visits:
+        visit.outcome.cancel()
+    await asyncio.gather(*(visit.outcome for visit in visits), return_exceptions=True)
 
 
 class _PendingBatch(msgspec.Struct):
@@ -150,7 +191,7 @@ class _PendingBatch(msgspec.Struct):
 class _Crawl:
     def __init__(self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher) -> None:
         options: CrawlOptions = context.options
-        self._options, self._cache, self._seeds = options, context.cache, seeds
+        self._context, self._options, self._cache, self._seeds = context, options, context.cache, seeds
         sites = {*map(get_site, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
         self._scope = CrawlScope(sites, options.include, options.exclude)
         self._frontier = Frontier(context.cache)
@@ -159,103 +200,89 @@ class _Crawl:
         self._redirects: dict[str, list[str]] = {}
         self._originals: dict[str, CrawlResult] = {}
         """Canonical pages that were requested ahead of their turn, and were not recorded then."""
-        self._last_results: CrawlResults | None = {}
-        """The results of the last published crawl. None: there was one, but its results are no longer stored."""
+        self._entries: deque[_ItemEntry | tuple[str, CrawlResult]] = deque()
+        """The items of the current page that are not taken yet, followed by its result."""
+        self._details: dict[str, _Visit] = {}
+        self._is_followed = compile_path_patterns([*filter(is_url_pattern, options.follow), *options.store])
+        self.tally = SelectorTally(self._visitor.extractor)
         self._pending = _PendingBatch()
-        self._cache_prefix = _hash_value([WebPage.__struct_fields__, options.fields, *visitor.variant])
+        selectors = [options.follow, *(getattr(options, name) for name in StreamOptions.__struct_fields__)]
+        self._cache_prefix = hash_value([WebPage.__struct_fields__, selectors, *visitor.variant])
         """The prefix of the cache keys. It covers everything that affects what is extracted from a page."""
+        self._history: CrawlHistory
+        self._recorder: ItemRecorder
 
     async def read_batches(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
+        await self._restore_state(context)
         position = context.resume
-        name, last = context.shard.end or (None, None)
-        if isinstance(last, str):
-            stored = await self._cache.get("frontier", [f"{last} {context.shard.key}"], durable=True)
-            self._last_results = await self._load_results([*map(msgspec.json.decode, stored.values())] or [None])
-        elif last is not None:
-            self._last_results = await self._load_results(last)
-        if position is not None:
-            await self._frontier.restore_position(position)
-        for url in self._seeds:
-            self._frontier.add(url, 0)
         try:
             while self._visits or self._frontier.waiting:
-                visited = self._frontier.visited
+                before = self._frontier.visited, len(self._frontier.items)
                 failure = await self._fill_batch(context)
-                if self._frontier.visited > visited:
-                    batch = await self._flush_batch(position)
-                    position = batch.end
+                if (self._frontier.visited, len(self._frontier.items)) != before:
+                    position = (batch := await self._flush_batch(position)).end
                     yield batch
                 if failure is not None:
                     raise failure
         finally:
-            for visit in self._visits:
-                visit.outcome.cancel()
-            await asyncio.gather(*(visit.outcome for visit in self._visits), return_exceptions=True)
-        await self._check_lost_pages(edited=isinstance(last, list))
-        finished = {f"{name} {context.shard.key}": msgspec.json.encode(position)}
-        await self._cache.put("frontier", finished, ttl=SEGMENT_TTL, durable=True)
+            await _cancel_visits(self._visits)
+            await _cancel_visits(self._details.values())  # afterwards, because a visit starts details
+        review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
+        for record in self._recorder.list_last_records(await review.find_deleted_items(self._seeds)):
+            self._pending.records.append(record)
+            if len(self._pending.records) >= context.batch_records:
+                position = (batch := await self._flush_batch(position)).end
+                yield batch
+        if self._frontier.has_unsaved_entries:
+            position = (batch := await self._flush_batch(position)).end
+            yield batch
+        await self._history.save_crawl(position)
 
-    async def _load_results(self, positions: Sequence[Position]) -> CrawlResults | None:
-        """Load the results of finished shards. Returns None if they have expired, or the task is from another mesh."""
-        results: dict[str, CrawlResult] = {}
-        for position in positions:
-            if position is None:
-                return None
-            frontier = Frontier(self._cache)
-            try:
-                await frontier.restore_position(position)
-            except Retryable as error:
-                if error.code != "frontier":
-                    raise
-                return None
-            results |= {url: result for url, result in frontier.results.items() if self._scope.has_site(url)}
-        return results
-
-    async def _check_lost_pages(self, *, edited: bool) -> None:
-        """Raise Permanent if the crawl must not replace the last published one. `edited`: that one left no state."""
-        now, allowed = self._frontier.results, self._options.max_lost_pages
-        if self._last_results is None:
-            losses = list_failed_urls(now)
-        elif edited:
-            losses = compare_crawls_after_edit(self._last_results, now, self._seeds)
-        else:
-            losses = compare_crawls(self._last_results, now)
-        if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
-            for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
-                if not _is_page_gone(await self._visitor.fetch_page(url, start=False)):
-                    losses.reasons[url] = "it has no record now, and less than half as many pages as before have one"
-                    losses.count = len(losses.missing)
-                    break
-        if losses.count > allowed:
-            url, reason = next(iter(losses.reasons.items()))
-            what = "the last result has" if self._last_results else "the last result may have"
-            raise Permanent(
-                f"the crawl could not read {format_count(losses.count, 'page')} that {what}, so that result "
-                f"stays; for example "
-                f"{url}: {reason}. Crawl again with `collect run`. {LOST_PAGES_REMEDY}",
-                code="lost-pages",
-            )
+    async def _restore_state(self, context: CollectContext) -> None:
+        self._history, incremental = CrawlHistory(self._cache, context.shard), context.request.mode == "incremental"
+        await self._history.load(self._scope)
+        if incremental:
+            await self._history.load_sent_items()
+        self._recorder = ItemRecorder(
+            self._visitor.extractor, self._frontier, self._history.items, incremental=incremental
+        )
+        if context.resume is not None:
+            await self._frontier.restore_position(context.resume)
+        for url in self._seeds:
+            self._frontier.add(url, 0)
 
     async def _fill_batch(self, context: CollectContext) -> CollectError | None:
-        """Take pages until a batch is due, or until an error ends the attempt."""
-        end, pending = time.monotonic() + BATCH_SECONDS, self._pending
+        """Take pages and their items until a batch is due, or until an error ends the attempt."""
+        end, pending, entries = time.monotonic() + BATCH_SECONDS, self._pending, self._entries
         while self._visits or self._frontier.waiting:
-            await self._start_visits()
             try:
-                if not self._frontier.has_record((visit := self._visits[0]).url):
-                    await self._handle_outcome(visit, await self._await_outcome(visit))
+                if not entries:
+                    await self._start_visits()
+                    if not self._frontier.has_record((visit := self._visits[0]).url):
+                        await self._handle_outcome(visit, await self._await_outcome(visit))
+                if entries and isinstance(entries[0], _ItemEntry):
+                    await self._take_item(entries[0])
+                    entries.popleft()
             except CollectError as error:
                 return error
-            self._visits.popleft()
-            self._frontier.visited += 1
-            is_full = len(pending.records) >= context.batch_records or pending.size >= context.batch_bytes
+            if entries and not isinstance(entries[0], _ItemEntry):
+                self._frontier.set_result(*entries[0])
+                entries.popleft()
+            if not entries:
+                self._visits.popleft()
+                self._frontier.visited += 1
+            is_full = (
+                len(pending.records) + len(pending.rejected) >= context.batch_records
+                or pending.size >= context.batch_bytes
+            )
             if is_full or time.monotonic() > end:
                 break
         return None
 
     async def _start_visits(self) -> None:
         """Start many at a time, so that one cache lookup serves them all."""
-        waiting, max_visits = self._frontier.waiting, PREFETCH_FACTOR * self._options.concurrency
+        factor = 2 if self._options.detail else PREFETCH_FACTOR  # each list page starts its own detail pages
+        waiting, max_visits = self._frontier.waiting, factor * self._options.concurrency
         if not waiting or len(self._visits) > max_visits // 2:
             return
         taken = [waiting.popleft() for _ in range(min(len(waiting), max_visits - len(self._visits)))]
@@ -263,18 +290,99 @@ class _Crawl:
 
     async def _schedule_visits(self, urls: Sequence[tuple[str, int]]) -> list[_Visit]:
         """Start to visit these URLs, which come with their depths."""
-        cached = await self._cache.get("page", [self._cache_prefix + url for url, _ in urls])
+        cached = await self._load_cached_pages([url for url, _ in urls])
         visits = []
         for url, depth in urls:
-            cached_page = _decode_page(data) if (data := cached.get(self._cache_prefix + url)) else None
-            outcome = asyncio.create_task(self._visit_unrecorded_page(url, depth, cached_page))
-            visits.append(_Visit(url, depth, cached_page, time.monotonic(), outcome))
+            outcome = asyncio.create_task(self._visit_unrecorded_page(url, depth, cached.get(url)))
+            visits.append(_Visit(url, depth, cached.get(url), time.monotonic(), outcome))
         return visits
+
+    async def _load_cached_pages(self, urls: Sequence[str]) -> dict[str, WebPage]:
+        cached = await self._cache.get("page", [self._cache_prefix + url for url in urls]) if urls else {}
+        return {key.removeprefix(self._cache_prefix): _decode_page(data) for key, data in cached.items()}
 
     async def _visit_unrecorded_page(self, url: str, depth: int, cached_page: WebPage | None) -> VisitOutcome:
         if self._frontier.has_record(url):
             return Dropped("it was recorded as the canonical page of another one")
-        return await self._visitor.fetch_page(url, start=not depth, cached_page=cached_page)
+        outcome = await self._visitor.fetch_page(url, start=not depth, cached_page=cached_page)
+        if self._options.detail and isinstance(outcome, WebPage) and not self._is_noindex(outcome):
+            await self._start_details(self._list_detail_links(outcome.items), depth + 1)
+        return outcome
+
+    def _list_detail_links(self, items: Iterable[Item]) -> list[str]:
+        """List the first few detail pages that these items need."""
+        links = (item.link for item in items if item.link and not self._recorder.is_known(item))
+        return list(itertools.islice(filter(self._scope.has_site, links), MAX_DETAILS))
+
+    async def _start_details(self, urls: Sequence[str], depth: int) -> None:
+        cached = await self._load_cached_pages([url for url in urls if url not in self._details])
+        for url in urls:
+            if url not in self._details:
+                outcome = asyncio.create_task(self._visitor.fetch_page(url, start=False, cached_page=cached.get(url)))
+                self._details[url] = _Visit(url, depth, cached.get(url), time.monotonic(), outcome)
+
+    async def _take_item(self, entry: _ItemEntry) -> None:
+        item, lost, record = entry.item, False, entry.item.fields
+        if has_items(self._options):
+            record = {"url": item.link or entry.page, **record}
+        if self._options.detail and not (item.error or self._recorder.is_known(item)):
+            detail = await self._read_detail(entry) if item.link else Permanent("detail.link finds no link in the item")
+            if isinstance(detail, dict):
+                record |= {
+                    name: value
+                    for name, value in detail.items()
+                    if name not in record or (value is not None and name != "url")
+                }
+            else:
+                reason = f"{detail.reason} ({detail.example})" if isinstance(detail, Dropped) else str(detail)
+                item, lost = (
+                    Item(item.fields, item.link, f"its detail page cannot be read: {reason}"),
+                    not is_page_gone(detail),
+                )
+        key = None if item.error and not item.link else self._recorder.identify_item(record, entry.repeats)
+        if key is None or key not in self._frontier.items:
+            result = self._recorder.add_item(key, record, entry.page, item, lost=lost)
+            if isinstance(result, Rejected):
+                self._pending.rejected.append(result)
+            elif result is not None:
+                self._pending.records.append(result)
+        elif entry.repeats[key] > 0 or self._frontier.items[key].page != entry.page:  # else an earlier attempt took it
+            self._pending.dropped.append(Dropped("an earlier item has the same key", example=key, expected=True))
+        entry.repeats[key or ""] += 1
+
+    async def _read_detail(self, entry: _ItemEntry) -> Record | Dropped | CollectError:
+        """Return the fields of an item's detail page, after its redirects."""
+        url, is_diverted = entry.item.link or "", False
+        if url not in self._details:
+            waiting = (other.item for other in self._entries if isinstance(other, _ItemEntry))
+            await self._start_details(self._list_detail_links(waiting), entry.depth + 1)
+        for _ in range(MAX_REDIRECTS + 1):
+            if not (url and self._scope.has_site(url)):
+                return Permanent(f"{url} is on a site that is not in hosts")
+            await self._start_details([url], entry.depth + 1)
+            page = await self._await_outcome(visit := self._details[url])
+            del self._details[url]
+            if not isinstance(page, WebPage):
+                return page
+            if page.kind != "redirect":
+                return self._accept_detail(visit, page, is_suspect=is_diverted or page.login)
+            url, is_diverted = "".join(page.links), is_diverted or page.temporary
+            if is_login_url(url):
+                return Permanent(f"it redirects to the login page {url.partition('?')[0]}")
+        return Permanent("it redirects too often")
+
+    def _accept_detail(self, visit: _Visit, page: WebPage, *, is_suspect: bool) -> Record | CollectError:
+        """Return the fields of a detail page. It counts as visited too, unless it has items of its own."""
+        self.tally.count_detail(page)
+        self._follow_links(visit, page, only_caches=visit.url not in self._frontier.known)
+        if not any(map(has_value, page.detail.values())) and (is_suspect or self._recorder.expects_detail):
+            return Permanent(f"no selector of detail finds anything in {visit.url}")
+        if not page.items:
+            self._frontier.set_result(visit.url, _summarize_page(page))
+        return page.detail
+
+    def _is_noindex(self, page: WebPage) -> bool:
+        return page.noindex and self._options.robots
 
     async def _await_outcome(self, visit: _Visit) -> VisitOutcome:
         """Await a visit. Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
@@ -286,7 +394,7 @@ class _Crawl:
             outcome = await self._visitor.fetch_page(visit.url, start=not visit.depth)
         if isinstance(outcome, Retryable) and outcome.give_up_after is not None:
             raise outcome
-        must_read = not self._options.max_lost_pages and was_url_read(self._last_results or {}, visit.url)
+        must_read = not self._options.max_lost_pages and was_url_read(self._history.results or {}, visit.url)
         if isinstance(outcome, Retryable) and must_read:
             raise Retryable(f"{outcome}; the last crawl could read it. {LOST_PAGES_REMEDY}", code=outcome.code)
         if (
@@ -308,16 +416,20 @@ class _Crawl:
             self._handle_sitemap(visit, outcome)
         elif self._frontier.is_sitemap(url):
             self._skip_page(url, Dropped("a web page instead of a sitemap", example=url))
-        elif outcome.noindex and self._options.robots:
+        elif self._is_noindex(outcome) and (
+            outcome.items if has_items(self._options) else self._visitor.extractor.is_stored(url)
+        ):
             self._follow_links(visit, outcome)
             self._pending.dropped.append(Dropped("the page says noindex", example=url))
+            if outcome.items:
+                self._context.warn("the items of pages that say noindex are left out; robots = false collects them")
             self._frontier.set_result(url, CrawlResult("failed", "the page says noindex"))
         elif original := await self._find_canonical_url(visit, outcome):
             self._follow_links(visit, outcome)
             self._pending.dropped.append(Dropped("a duplicate of its canonical page", example=url))
             self._frontier.set_result(url, CrawlResult("duplicate", original))
         else:
-            self._add_record(visit, outcome)
+            self._add_page(visit, outcome)
 
     def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
         url, target, frontier = visit.url, "".join(page.links), self._frontier
@@ -362,7 +474,7 @@ class _Crawl:
     def _skip_page(self, url: str, why: Dropped | CollectError) -> None:
         """Drop a link that leads nowhere. A URL of the task, a sitemap and a refused page become dead letters."""
         reason = f"{why.reason} ({why.example})" if isinstance(why, Dropped) else str(why)
-        result = CrawlResult("gone" if _is_page_gone(why) else "failed", reason)
+        result = CrawlResult("gone" if is_page_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
             if url in self._seeds:
                 why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url")
@@ -378,28 +490,43 @@ class _Crawl:
             self._pending.rejected.append(Rejected(url, str(why), why.code))
         self._frontier.set_result(url, result)
 
-    def _follow_links(self, visit: _Visit, page: WebPage) -> None:
+    def _follow_links(self, visit: _Visit, page: WebPage, *, only_caches: bool = False) -> None:
         """Cache the page, and add its links to the frontier."""
-        options, frontier, data = self._options, self._frontier, msgspec.msgpack.encode(page)
+        options, frontier, data = self._options, self._frontier, msgspec.json.encode(page)
         self._pending.size += len(data)
         if page.validators and page is not visit.cached_page:
             self._pending.changed[self._cache_prefix + visit.url] = data
         depth = visit.depth + (page.kind == "html")
-        if (page.nofollow and options.robots) or (options.depth is not None and depth > options.depth):
+        if only_caches or (page.nofollow and options.robots) or (options.depth is not None and depth > options.depth):
             return
         within = self._scope.has_site if depth == 0 and page.kind != "sitemap" else self._scope.has_url
-        for url in page.links:
+        for url in self._select_links(page) if options.follow else page.links:
             if url not in frontier.known and within(url):
                 if len(frontier.known) >= options.max_pages:
                     self._pending.dropped.append(Dropped("links beyond max_pages", example=url))
                     return
                 frontier.add(url, depth)
 
-    def _add_record(self, visit: _Visit, page: WebPage) -> None:
+    def _select_links(self, page: WebPage) -> Iterable[str]:
+        """Apply `follow`. Selectors cannot choose among the pages of a sitemap."""
+        if page.kind == "html":
+            links = (url for url in page.links if url not in self._frontier.known)
+            return itertools.chain(filter(self._is_followed, links), *page.followed.values())
+        if page.kind == "sitemap" and all(map(is_url_pattern, self._options.follow)):
+            return (url for url in page.links if self._is_followed(url) or may_be_start(url))
+        return page.links
+
+    def _add_page(self, visit: _Visit, page: WebPage) -> None:
+        """Follow the links of a page, and queue its items."""
         self._follow_links(visit, page)
-        links = {"links": page.links} if self._options.links else {}
-        self._pending.records.append({"url": visit.url, "depth": visit.depth, **page.fields, **links})
-        self._frontier.set_result(visit.url, _summarize_page(page))
+        items = page.items if self._visitor.extractor.is_stored(visit.url) else None
+        if items is not None and not has_items(self._options):
+            links = {"links": page.links} if self._options.links else {}
+            items = [Item({"url": visit.url, "depth": visit.depth, **page.fields, **links})]
+        self.tally.count_page(visit.url, page, items)
+        repeats = Counter[str]()
+        self._entries += (_ItemEntry(visit.url, visit.depth, item, repeats) for item in items or ())
+        self._entries.append((visit.url, _summarize_page(page)))
 
     async def _find_canonical_url(self, visit: _Visit, page: WebPage) -> str | None:
         """Return the canonical URL of a page, if the page there has a record that makes this one redundant.
@@ -409,6 +536,12 @@ class _Crawl:
         """
         url, frontier = page.canonical, self._frontier
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
+            return None
+        if not (
+            self._visitor.extractor.is_stored(url)
+            and (page.items or not has_items(self._options))
+            and self._visitor.extractor.is_stored(visit.url)
+        ):
             return None
         earlier_result = frontier.results.get(url) or self._originals.get(url)
         if earlier_result is not None and not _is_duplicate_page(visit.url, page, url, earlier_result):
@@ -421,7 +554,7 @@ class _Crawl:
         if not isinstance(original, WebPage) or original.kind != "html" or original.noindex:
             self._originals[url] = CrawlResult("failed")
         elif _is_duplicate_page(visit.url, page, url, _summarize_page(original)):
-            self._add_record(ahead, original)
+            self._add_page(ahead, original)
             return url
         else:
             self._originals[url] = _summarize_page(original)
@@ -432,13 +565,27 @@ class _Crawl:
         pending.rejected += await self._visitor.add_files(pending.records)
         size, self._visitor.client.bytes = max(self._visitor.client.bytes, pending.size), 0
         await self._cache.put("page", pending.changed, ttl=VALIDATOR_TTL)
-        end = await self._frontier.save_position()
-        return Batch(self._options.stream, pending.records, start, end, size, pending.rejected, pending.dropped)
+        await self._history.log_sent_items(self._recorder.take_sent_items())
+        end, dropped = await self._frontier.save_position(), pending.dropped
+        if self._recorder.is_incremental and self._history.items:  # a run without records is no fault then
+            dropped = [msgspec.structs.replace(drop, expected=True) for drop in dropped]
+        return Batch(
+            self._options.stream,
+            pending.records,
+            start,
+            end,
+            size,
+            pending.rejected,
+            dropped,
+            schema=self._recorder.schema,
+        )
 
 
 def _summarize_page(page: WebPage) -> CrawlResult:
     fields = {name: value for name, value in page.fields.items() if name != "title"}
-    return CrawlResult("login" if page.login else "page", f"{_hash_value(page.fields['title'])}:{_hash_value(fields)}")
+    if page.items or page.detail:
+        fields = {"items": page.items, "detail": page.detail}
+    return CrawlResult("login" if page.login else "page", f"{hash_value(page.fields['title'])}:{hash_value(fields)}")
 
 
 def _is_duplicate_page(url: str, page: WebPage, canonical: str, original: CrawlResult) -> bool:
@@ -449,13 +596,5 @@ def _is_duplicate_page(url: str, page: WebPage, canonical: str, original: CrawlR
     return original.kind in RECORDED_KINDS and original.detail.endswith(own)
 
 
-def _is_page_gone(outcome: VisitOutcome) -> bool:
-    return isinstance(outcome, Dropped) and outcome.reason == NOT_FOUND_REASON
-
-
 def _is_page_refused(outcome: VisitOutcome) -> bool:
     return isinstance(outcome, Dropped) and outcome.reason == REFUSED_REASON
-
-
-def _hash_value(value: object) -> str:
-    return hashlib.blake2b(msgspec.json.encode(value), digest_size=8).hexdigest()

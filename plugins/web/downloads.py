@@ -45,6 +45,12 @@ def name_file(url: str) -> str:
     return "-".join(filter(None, (hashlib.blake2b(url.encode(), digest_size=8).hexdigest(), readable)))
 
 
+def has_missing_file(record: Record, name: str) -> bool:
+    """Check whether a download of this field has failed, after `Downloader.add_files`."""
+    paths = record.get(name + PATH_SUFFIX)
+    return None in paths if isinstance(paths, list) else paths is None and bool(_list_urls(record.get(name)))
+
+
 class Downloader:
     """The downloads of one shard. `site`: its first URL. `is_preview`: the files only get their names."""
 

@@ -126,7 +126,8 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
 
     # Do not pass the bytes themselves: feedparser would take them for the name of a file.
     headers = {"content-type": response.headers.get("Content-Type", "application/xml")}
-    parsed = feedparser.parse(io.BytesIO(_REFERENCES.sub(_join_surrogates, response.body)), response_headers=headers)
+    body = _REFERENCES.sub(_join_surrogates, response.body)
+    parsed = feedparser.parse(io.BytesIO(body), response_headers=headers)
     if not parsed.get("version"):
         raise Retryable(f"{response.request}: no RSS or Atom feed; check url: {response.excerpt}", code="unreadable")
     if parsed.bozo and not _CLOSING_TAG.search(response.body[-4096:].replace(b"\0", b"")):
@@ -135,13 +136,23 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
         raise Permanent(
             f"{response.request}: more than {MAX_ENTRIES} entries; read it with the plugin http", code="page-size"
         )
-    return [_entry_to_record(dict(entry), parsed.feed.get("title"), response.url) for entry in parsed.entries]
+    # With a base URL, feedparser resolves all links, also in the HTML. It changes the ids too, which must stay.
+    base = response.url.with_query(None).with_user(None)
+    resolved = feedparser.parse(io.BytesIO(body), response_headers=headers | {"content-location": str(base)})
+    return [
+        _entry_to_record({**entry, "id": _identify_entry(plain)}, parsed.feed.get("title"), base)
+        for plain, entry in zip(parsed.entries, resolved.entries, strict=True)
+    ]
+
+
+def _identify_entry(entry: dict[str, Any]) -> str:
+    return entry.get("id") or _hash_value([entry.get("link"), entry.get("title") or entry.get("summary")])
 
 
 def _entry_to_record(entry: dict[str, Any], feed: str | None, base: URL) -> Record:
     enclosures = [link.get("href") for link in entry.get("links", ()) if link.get("rel") == "enclosure"]
     return {
-        "id": entry.get("id") or _hash_value([entry.get("link"), entry.get("title") or entry.get("summary")]),
+        "id": entry["id"],
         "url": _resolve_link(entry.get("link"), base),
         "title": entry.get("title"),
         "author": entry.get("author"),
@@ -157,7 +168,7 @@ def _entry_to_record(entry: dict[str, Any], feed: str | None, base: URL) -> Reco
 
 def _resolve_link(link: str | None, base: URL) -> str | None:
     try:
-        return str(base.with_query(None).join(URL(link))) if link else None
+        return str(base.join(URL(link))) if link else None
     except ValueError:
         return link
 

@@ -12,19 +12,22 @@ import hashlib
 import itertools
 import zlib
 from collections import deque
+from collections.abc import Iterator
 from typing import Literal
 
 import msgspec
 
-from collect_node.plugin import Position, Retryable
+from collect_node.plugin import Position, Record, Retryable
 from collect_node.plugin.context import Cache
 
 SEGMENT_TTL = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""
 SEGMENT_ENTRIES = 700
 """Entries of a segment. This many pairs of URLs of maximum length fit into one cache value."""
+SEGMENT_BYTES = 2 << 20
+"""Items can be larger than URLs. A segment with more bytes is split."""
 RECORDED_KINDS = ("page", "login")
-"""The kinds of results that have a record."""
+"""The kinds of results that were read as pages."""
 
 
 class CrawlResult(msgspec.Struct, frozen=True, array_like=True):
@@ -42,8 +45,31 @@ class CrawlResult(msgspec.Struct, frozen=True, array_like=True):
     sitemap: bool = False
 
 
-FrontierEntry = tuple[str, int | CrawlResult | None]
-"""A URL to visit and its depth, or a URL and its result. Version 1.0.0 wrote None for a URL that has a record."""
+class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+    """What a crawl knows about an item.
+
+    Attributes:
+        page: The URL at which it was found.
+        digest: Of its record. Empty if the sink may have another version, or none.
+        found: The names of its fields that have a value, separated by tabs.
+        link: The URL of its detail page.
+        status: "held": the record waits in `held` for the end of the crawl. "rejected": it became a dead letter.
+            "lost": the same, because its detail page could not be read. "missed": an earlier crawl has found it, and
+            this one cannot tell whether it still exists. "deleted": it was reported as deleted.
+
+    """
+
+    page: str
+    digest: str = ""
+    found: str = ""
+    link: str = ""
+    status: Literal["", "held", "rejected", "lost", "missed", "deleted"] = ""
+    held: Record | None = None
+
+
+FrontierEntry = tuple[str, int | CrawlResult | dict[str, ItemState] | None]
+"""A URL to visit and its depth, a URL and its result, or "" and the state of an item by its key. Version 1.0.0
+wrote None for a URL that has a record."""
 
 
 class Frontier:
@@ -55,6 +81,7 @@ class Frontier:
         self.waiting: deque[tuple[str, int]] = deque()
         self.visited = 0
         self.results: dict[str, CrawlResult] = {}
+        self.items: dict[str, ItemState] = {}
         self._unsaved: list[FrontierEntry] = []
         self._head = ""
 
@@ -70,6 +97,14 @@ class Frontier:
         self.results[url] = result
         self._unsaved.append((url, result))
 
+    def set_item(self, key: str, state: ItemState) -> None:
+        self.items[key] = state
+        self._unsaved.append(("", {key: state}))
+
+    @property
+    def has_unsaved_entries(self) -> bool:
+        return bool(self._unsaved)
+
     def is_sitemap(self, url: str) -> bool:
         return url in self.results and self.results[url].sitemap
 
@@ -78,8 +113,8 @@ class Frontier:
 
     async def save_position(self) -> Position:
         segments = {}
-        for first in range(0, len(self._unsaved), SEGMENT_ENTRIES):
-            data = msgspec.json.encode([self._head, self._unsaved[first : first + SEGMENT_ENTRIES]])
+        for entries in _encode_segments(self._unsaved, SEGMENT_ENTRIES):
+            data = msgspec.json.encode([self._head, msgspec.Raw(entries)])
             self._head = hashlib.blake2b(data, digest_size=16).hexdigest()
             segments[self._head] = zlib.compress(data, 1)
         self._unsaved = []
@@ -95,6 +130,8 @@ class Frontier:
         for url, entry in itertools.chain.from_iterable(reversed(segments)):
             if isinstance(entry, int):
                 self.waiting.append((url, entry))
+            elif isinstance(entry, dict):
+                self.items |= entry
             else:
                 self.results[url] = entry or CrawlResult("page")
         self.known = {url for url, _ in self.waiting}
@@ -109,3 +146,9 @@ class Frontier:
                 code="frontier",
             )
         return msgspec.json.decode(zlib.decompress(hits[name]), type=tuple[str, list[FrontierEntry]])
+
+
+def _encode_segments(entries: list[FrontierEntry], count: int) -> Iterator[bytes]:
+    for first in range(0, len(entries), count):
+        data = msgspec.json.encode(part := entries[first : first + count])
+        yield from _encode_segments(part, count // 2) if len(data) > SEGMENT_BYTES and count > 1 else [data]

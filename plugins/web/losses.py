@@ -43,14 +43,14 @@ def _resolve_url(results: CrawlResults, url: str) -> CrawlResult | None:
     return result
 
 
-def _resolve_result_kind(results: CrawlResults, url: str) -> str | None:
+def resolve_result_kind(results: CrawlResults, url: str) -> str | None:
     result = _resolve_url(results, url)
     return None if result is None else result.kind
 
 
 def was_url_read(results: CrawlResults, url: str) -> bool:
     """Check whether the URL led to a record or to a sitemap."""
-    return _resolve_result_kind(results, url) in (*RECORDED_KINDS, "sitemap")
+    return resolve_result_kind(results, url) in (*RECORDED_KINDS, "sitemap")
 
 
 def list_failed_urls(results: CrawlResults) -> CrawlLosses:
@@ -65,9 +65,7 @@ def list_failed_urls(results: CrawlResults) -> CrawlLosses:
 
 def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
     pages = [
-        url
-        for url, old in before.items()
-        if old.kind in RECORDED_KINDS and _resolve_result_kind(current, url) != "gone"
+        url for url, old in before.items() if old.kind in RECORDED_KINDS and resolve_result_kind(current, url) != "gone"
     ]
     missing = [url for url in pages if url not in current or current[url].kind not in RECORDED_KINDS]
     reasons = {url: reason for url in before if (reason := _explain_lost_page(before, current, url))}
@@ -147,4 +145,4 @@ def _find_broken_sitemaps(before: CrawlResults, current: CrawlResults) -> dict[s
 
 
 def _is_sitemap(results: CrawlResults, url: str) -> bool:
-    return _resolve_result_kind(results, url) == "sitemap"
+    return resolve_result_kind(results, url) == "sitemap"

@@ -1,19 +1,87 @@
 """The options of a crawl."""
 
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
 
 from collect_node.plugin import PluginOptions
-from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, require_package
+from collect_node.plugin.options import (
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    PluginUsage,
+    about,
+    check_headers,
+    report_ignored,
+    require_package,
+)
+from collect_node.plugin.types import parse_type
 from plugins.files.stores.address import check_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.web.page import Selectors, find_selector_error
+from plugins.web.selectors import AnySelector, Selector, check_selector, split_attribute
 from plugins.web.urls import check_web_url
+
+_Store = Annotated[
+    list[str], about("Only pages whose path and query match give records. `*` matches any text.", ["/products/*"])
+]
+_Items = Annotated[str, about("The repeated element of a list page, in CSS or XPath. Each gives a record.", ".product")]
+_JsonLd = Annotated[
+    bool | str, about("Take the properties of the JSON-LD objects of this type. `true`: of any type.", "Product")
+]
+_Table = Annotated[bool | str, about("Each row of this HTML table gives a record. `true`: of all tables.", "#prices")]
+_Fields = Annotated[
+    dict[str, AnySelector],
+    about(
+        "Fields with their selectors. `@name` takes an attribute. A selector in a list takes all matches.",
+        {"price": {"css": ".price", "type": "decimal"}, "images": ["img@src"]},
+    ),
+]
+_Types = Annotated[
+    dict[str, str], about("The types of fields, also of those from tables and JSON-LD.", {"year": "integer"})
+]
+_Key = Annotated[
+    list[str], about("The fields that identify an item. Default: the URL of its own page, if it has one.", ["sku"])
+]
+
+
+class DetailOptions(PluginOptions, kw_only=True):
+    link: Annotated[str | Selector, about("The link from an item to its detail page.", "h2 a")] = "a"
+    fields: _Fields = {}
+    jsonld: _JsonLd = False
+
+    def __post_init__(self) -> None:
+        check_selector("link", self.link)
+        if not (self.fields or self.jsonld):
+            raise InvalidOption("fields", "is missing", remedy='fields = { description = ".description" }')
+        for name, selector in self.fields.items():
+            check_selector("fields", selector, name)
+
+
+_Detail = Annotated[
+    DetailOptions | None,
+    about("Follow a link of each item, and add fields of that page.", {"link": "h2 a", "fields": {"sku": ".sku"}}),
+]
+
+
+class StreamOptions(PluginOptions, kw_only=True):
+    """One kind of record."""
+
+    store: _Store = []
+    items: _Items = ""
+    jsonld: _JsonLd = False
+    table: _Table = False
+    fields: _Fields = {}
+    detail: _Detail = None
+    types: _Types = {}
+    key: _Key = []
+
+    def __post_init__(self) -> None:
+        _check_stream(self)
 
 
 class Login(PluginOptions, kw_only=True):
@@ -54,9 +122,33 @@ class CrawlOptions(PluginOptions, kw_only=True):
         about("Where to start: pages or sitemaps.", ["https://example.org/sitemap.xml"], min_length=1),
     ]
     hosts: Annotated[list[str], about("Also follow links to these hosts.", ["*.example.org"])] = []
-    include: Annotated[
-        list[str], about("Follow a link only if its path and query match. `*` matches any text.", ["/docs/*"])
+    follow: Annotated[
+        list[str],
+        about(
+            "The links to follow, as patterns of paths or as selectors. Default: all. Links to pages in `store` are "
+            "always followed.",
+            ["/category/*", "a.next"],
+        ),
     ] = []
+    store: _Store = []
+    items: _Items = ""
+    jsonld: _JsonLd = False
+    table: _Table = False
+    fields: _Fields = {}
+    detail: _Detail = None
+    types: _Types = {}
+    key: _Key = []
+    streams: Annotated[
+        dict[str, StreamOptions],
+        about(
+            "Several kinds of records, by name. Each has the options from `store` to `key`.",
+            {"articles": {"store": ["/blog/*"], "fields": {"headline": "h1"}}},
+        ),
+    ] = {}
+    report_deleted: Annotated[
+        bool, about("In an incremental task, add `_change`, and report the items that have disappeared.", True)
+    ] = False
+    include: Annotated[list[str], about("Never leave these paths, whatever `follow` says.", ["/docs/*"])] = []
     exclude: Annotated[list[str], about("Skip links whose path and query match.", ["*?sort=*"])] = []
     depth: Annotated[
         Annotated[int, msgspec.Meta(ge=0)] | None,
@@ -71,13 +163,6 @@ class CrawlOptions(PluginOptions, kw_only=True):
             ge=0,
         ),
     ] = 0
-    fields: Annotated[
-        Selectors,
-        about(
-            "Fields with their CSS selectors. `@name` takes an attribute. A selector in a list takes all matches.",
-            {"price": ".price", "images": ["img@src"]},
-        ),
-    ] = {}
     links: Annotated[bool, about("Add the field `links`: all URLs that the page links to.", True)] = False
     canonical: Annotated[bool, about("Leave out a page that is a duplicate of its canonical page.", False)] = True
     robots: Annotated[bool, about("Obey robots.txt, and `noindex` and `nofollow` in pages.", False)] = True
@@ -112,14 +197,20 @@ class CrawlOptions(PluginOptions, kw_only=True):
             check_web_url("urls", url)
         if any("/" in host for host in self.hosts):
             raise InvalidOption("hosts", "must be names, not URLs", remedy='hosts = ["docs.example.org"]')
-        for field, patterns in (("include", self.include), ("exclude", self.exclude)):
-            if not all(pattern.startswith(("/", "*")) for pattern in patterns):
-                raise InvalidOption(field, "must begin with / or *", remedy=f'{field} = ["/docs/*"]')
-        for name, selector in self.fields.items():
-            if name in ("url", "depth"):
-                raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
-            if fault := find_selector_error(selector):
-                raise InvalidOption("fields", f"{name}: {fault}", allowed='"h1", "a.next@href" or ["li"]')
+        _check_patterns("include", self.include)
+        _check_patterns("exclude", self.exclude)
+        for text in self.follow:
+            if not is_url_pattern(text):
+                check_selector("follow", text)
+        _check_stream(self)
+        if self.streams:
+            for name in (*StreamOptions.__struct_fields__, "stream"):
+                if getattr(self, name):
+                    raise InvalidOption(name, "has no effect next to streams", remedy="move it into each stream")
+            if not all(self.streams):
+                raise InvalidOption("streams", "a stream needs a name", remedy="[source.streams.products]")
+        if self.report_deleted and not all(map(choose_key, self.streams.values() or [self])):
+            raise InvalidOption("report_deleted", "needs the fields that identify an item", remedy='key = ["name"]')
 
     def _check_browser_options(self) -> None:
         if self.render:
@@ -129,5 +220,75 @@ class CrawlOptions(PluginOptions, kw_only=True):
         if isinstance(self.render, list) and not all(pattern.startswith(("/", "*")) for pattern in self.render):
             raise InvalidOption("render", "must begin with / or *", remedy='render = ["/products/*"]')
         for field, selector in (("wait_for", self.wait_for), ("login", self.login and self.login.logged_in)):
-            if selector and (fault := find_selector_error(f"{selector}@id")):
-                raise InvalidOption(field, fault, allowed='".price" or "#list li"')
+            if selector:
+                check_selector(field, Selector(css=f"{selector}@id"))
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        if self.report_deleted and usage.mode != "incremental":
+            yield report_ignored("report_deleted", "in a full run", 'set mode = "incremental"')
+        if self.links and all(map(has_items, self.streams.values() or [self])):
+            yield report_ignored("links", "for items", 'add a field links = ["a@href"]')
+
+    def select_stream(self, name: str) -> "CrawlOptions":
+        """Return the options for the crawl of one stream. It follows the links to the pages of all streams.
+
+        The streams may run at once, so each gets its share of `concurrency`.
+        """
+        if not self.streams:
+            return self
+        stored = [pattern for stream in self.streams.values() for pattern in stream.store]
+        return msgspec.structs.replace(
+            self,
+            **msgspec.structs.asdict(self.streams[name]),
+            streams={},
+            stream=name,
+            follow=self.follow and [*self.follow, *stored],
+            concurrency=max(1, self.concurrency // len(self.streams)),
+        )
+
+
+def is_url_pattern(text: str) -> bool:
+    """Tell a pattern such as `/docs/*` from a selector such as `a.next` or `//a`."""
+    return text.startswith(("/", "*")) and not text.startswith("//")
+
+
+def has_items(stream: StreamOptions | CrawlOptions) -> bool:
+    """Check whether a record is something else than a page with its title."""
+    return bool(stream.items or stream.jsonld or stream.table or stream.detail)
+
+
+def choose_key(stream: StreamOptions | CrawlOptions) -> list[str]:
+    return stream.key or (["url"] if stream.detail or not has_items(stream) else [])
+
+
+def _check_patterns(option: str, patterns: list[str]) -> None:
+    if not all(pattern.startswith(("/", "*")) for pattern in patterns):
+        raise InvalidOption(option, "must begin with / or *", remedy=f'{option} = ["/docs/*"]')
+
+
+def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
+    _check_patterns("store", stream.store)
+    if len(given := [name for name in ("items", "jsonld", "table") if getattr(stream, name)]) > 1:
+        raise InvalidOption(given[1], f"cannot be combined with {given[0]}", remedy="make a stream of each in streams")
+    for option, text in (("items", stream.items), ("table", stream.table)):
+        if text and isinstance(text, str):
+            check_selector(option, text)
+            if "/" not in text and split_attribute(text)[0] != text:
+                raise InvalidOption(option, "must select elements", remedy="take attributes and texts in fields")
+    if stream.items and not (stream.fields or stream.detail):
+        raise InvalidOption("items", "needs fields", remedy='fields = { name = "h2" }')
+    for name, selector in stream.fields.items():
+        if name in ("url", "depth") and not has_items(stream):
+            raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
+        check_selector("fields", selector, name)
+    for name, text in stream.types.items():
+        try:
+            parse_type(text)
+        except ValueError as error:
+            raise InvalidOption("types", str(error), key=name) from None
+    if not (stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld)):
+        known = {"url", *stream.fields, *(stream.detail.fields if stream.detail else ())}
+        known |= set() if has_items(stream) else {"title", "depth"}
+        for option, names in (("key", stream.key), ("types", stream.types)):
+            if unknown := sorted({*names} - known):
+                raise InvalidOption(option, f"there is no field {unknown[0]!r}", allowed=sorted(known))

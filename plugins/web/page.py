@@ -7,29 +7,31 @@ Windows-1252, and an unknown label is skipped. A page that names nothing is UTF-
 """
 
 import codecs
+import html
 import re
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
 from collect_node.plugin import Record
-from plugins.http.body import decode_text, parse_body
-from plugins.web.urls import normalize_url, resolve_links
+from plugins.http.body import UnreadableBody, decode_text
+from plugins.web.extraction import Document, Extractor, Item
+from plugins.web.options import has_items
+from plugins.web.urls import get_origin, is_robots_url, normalize_url, resolve_links
 
 if TYPE_CHECKING:
-    from selectolax.lexbor import LexborHTMLParser, LexborNode
+    from selectolax.lexbor import LexborHTMLParser
 
-Selectors = dict[str, str | list[str]]
-
-MAX_PARENTHESES = 24
-"""In one selector. Nested pseudo-classes such as `:has(...)` multiply the work."""
 _REFRESH = re.compile(r"""url\s*=\s*["']?([^"']+)""", re.IGNORECASE)
 _CRAWLER = re.compile(r"(?!max-|unavailable_after)([\w-]+):", re.IGNORECASE)
-_ATTRIBUTE = re.compile(r"(.*)@([\w:-]+)", re.DOTALL)
+_HTML_START = re.compile(rb"(\xef\xbb\xbf)?\s*<(!doctype\s+html|html|head|title)\b", re.IGNORECASE)
+_SITEMAP_LINE = re.compile(r"^[ \t]*sitemap[ \t]*:[ \t]*(\S+)", re.IGNORECASE | re.MULTILINE)
+_COMMENT_OR_CDATA = re.compile(r"<!--.*?(?:-->|\Z)|<!\[CDATA\[(.*?)(?:\]\]>|\Z)", re.DOTALL)
+_ROOT = re.compile(r"<(\w+:)?(urlset|sitemapindex|rss|feed|html|body)(?:[\s/][^<>]*)?>", re.IGNORECASE)
+_ENTITY = re.compile(r"&(?:amp|lt|gt|quot|apos|#\d{1,7}|#x[\da-fA-F]{1,6});")
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
-_BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16le", codecs.BOM_UTF16_BE: "utf-16be"}
 _IN_CONTENT = re.compile(r"""charset\s*=\s*["']?([^\s"';]+)""", re.IGNORECASE)
 _IN_XML = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w-]+)""")
@@ -43,6 +45,7 @@ class WebPage(msgspec.Struct, array_like=True):
     """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes.
 
     `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
+    `detail`: its fields as the detail page of an item. `followed`: selector in `follow` -> the links that it finds.
     """
 
     kind: Literal["html", "redirect", "sitemap", "index"]
@@ -54,9 +57,12 @@ class WebPage(msgspec.Struct, array_like=True):
     validators: dict[str, str] = {}
     login: bool = False
     temporary: bool = False
+    items: list[Item] = []
+    detail: Record = {}
+    followed: dict[str, list[str]] = {}
 
 
-def extract_html_page(url: str, body: bytes, charset: str | None, selectors: Selectors) -> WebPage:
+def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:
     tree = parse_html(body, charset)
     page, base, canonical = WebPage("html", fields={"title": None}), None, ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
@@ -81,8 +87,19 @@ def extract_html_page(url: str, body: bytes, charset: str | None, selectors: Sel
     page.links = resolve_links(links, base)
     page.login = tree.css_first('input[type="password" i]') is not None
     page.canonical = normalize_url(canonical, base) if canonical else None
-    page.fields |= {name: _extract_field(tree, selector, base) for name, selector in selectors.items()}
+    if extractor is not None and tree.root is not None:
+        _apply_selectors(page, Document(tree.root, base), extractor, is_stored=extractor.is_stored(url))
     return page
+
+
+def _apply_selectors(page: WebPage, document: Document, extractor: Extractor, *, is_stored: bool) -> None:
+    page.followed = extractor.find_followed_links(document)
+    if extractor.options.detail:
+        page.detail = extractor.extract_detail(document)
+    if is_stored and has_items(extractor.options):
+        page.items = extractor.extract_items(document)
+    elif is_stored:
+        page.fields |= document.extract_fields(extractor.fields, document.root)
 
 
 def filter_robots_headers(agent: str, headers: Iterable[str]) -> str:
@@ -102,64 +119,34 @@ def apply_robots_rules(page: WebPage, rules: str) -> None:
 
 
 def parse_sitemap(url: str, body: bytes) -> WebPage | None:
-    """Parse a sitemap, or return None if the body is not one. Raises UnreadableBody if it is damaged."""
-    if url.partition("?")[0].endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
-        return WebPage("sitemap", resolve_links(decode_text(body, None).splitlines(), url))
-    if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):
+    """Parse a sitemap, a feed or robots.txt; None if the body is none of them. Raises UnreadableBody if it is cut off.
+
+    Many sitemaps are not well-formed XML: they have a bare ampersand, or a warning of the server before the root. So
+    no XML parser is used.
+    """
+    if _HTML_START.match(body[:4096]):
         return None
-    ((root, content),) = parse_body(body.lstrip(), "xml", None).items()
-    items = (content.get("url") or content.get("sitemap")) if isinstance(content, dict) else None
-    locations = (item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict))
-    links = resolve_links((location for location in locations if isinstance(location, str)), url)
-    return WebPage("sitemap" if root == "urlset" else "index", links)
-
-
-def find_selector_error(selector: str | list[str]) -> str | None:
-    from selectolax.lexbor import LexborHTMLParser, SelectolaxError
-
-    # The library cannot parse a selector without applying it. This runs in the node, so the page is empty.
-    if str(selector).count("(") > MAX_PARENTHESES:
-        return f"the selector has more than {MAX_PARENTHESES} parentheses"
-    try:
-        _extract_field(LexborHTMLParser(""), selector, "")
-    except SelectolaxError:
-        return f"{selector!r} is no CSS selector"
-    return None
-
-
-def _extract_field(tree: "LexborHTMLParser", selector: str | list[str], base: str) -> Any:
-    if isinstance(selector, list):
-        return [
-            _extract_value(node, name, base) for css, name in map(_split_selector, selector) for node in tree.css(css)
-        ]
-    css, name = _split_selector(selector)
-    node = tree.css_first(css)
-    return None if node is None else _extract_value(node, name, base)
-
-
-def _split_selector(selector: str) -> tuple[str, str | None]:
-    """Return the CSS selector, and the attribute after it."""
-    match = _ATTRIBUTE.fullmatch(selector)
-    return (match[1], match[2]) if match else (selector, None)
-
-
-def _extract_value(node: "LexborNode", attribute: str | None, base: str) -> str | None:
-    if attribute is None:
-        return _extract_text(node)
-    value = node.html if attribute == "html" else node.attributes.get(attribute)
-    return next(iter(resolve_links([value], base)), value) if value and attribute in ("href", "src") else value
-
-
-def _extract_text(node: "LexborNode") -> str:
-    """Return the text as a reader sees it, on one line."""
-    if node.tag not in ("script", "style") and node.css_first(f"script, style, {_BLOCKS}") is not None:
-        node = node.clone()
-        node.strip_tags(["script", "style"])
-        for block in node.css(_BLOCKS):
-            if block.parent is not None:
-                block.insert_before(" ")
-                block.insert_after(" ")
-    return " ".join(node.text().split())
+    text = decode_text(body, None)
+    if is_robots_url(url):
+        links = resolve_links(_SITEMAP_LINE.findall(text), url)
+        return WebPage("index", links) if links else WebPage("sitemap", [f"{get_origin(url)}/"])
+    if re.match(r"\s*https?://\S+\s*?(\n|$)", text):
+        return WebPage("sitemap", resolve_links(text.splitlines(), url))
+    text = _COMMENT_OR_CDATA.sub(lambda match: (match[1] or "").replace("&", "&amp;").replace("<", "&lt;"), text)
+    if not (root := _ROOT.search(text, 0, 16_384)) or root[2].lower() in ("html", "body"):
+        return None
+    prefix, name = root[1] or "", root[2].lower()
+    if not root[0].endswith("/>") and f"</{prefix}{root[2]}" not in text:
+        raise UnreadableBody("a sitemap that is cut off")
+    if name == "feed":
+        pages = (tag for tag in re.findall(r"<link\b[^<>]*>", text) if "rel=" not in tag or "alternate" in tag)
+        locations = [link for tag in pages for link in re.findall(r"""href=["']([^"']*)""", tag)]
+    else:
+        locations = re.findall(
+            rf"<{prefix}{'link' if name == 'rss' else 'loc'}(?:\s[^<>]*)?>([^<]*)", text, re.IGNORECASE
+        )
+    links = resolve_links((_ENTITY.sub(lambda match: html.unescape(match[0]), link) for link in locations), url)
+    return WebPage("index" if name == "sitemapindex" else "sitemap", links)
 
 
 def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":

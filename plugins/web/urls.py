@@ -3,7 +3,7 @@
 import fnmatch
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from yarl import URL
 
@@ -23,6 +23,7 @@ _PATH_SESSION = re.compile(r";jsessionid=[^/;]*", re.IGNORECASE)
 _LOGOUT = re.compile(r"[/=_](?:log|sign)[-_]?(?:out|off)(?:\.\w+)?/?(?:[?;&]|$)", re.IGNORECASE)
 _match_plain_path = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
 """A path that has only one spelling. Most links are such paths, and parsing them would take most of a crawl's time."""
+_SITEMAP = re.compile(r"sitemap|\.(xml|txt|gz)(\?|$)", re.IGNORECASE)
 _LOGIN = re.compile(
     r"https?://(?:accounts?|auth|login|signin|sso)\.[^/]*/"
     r"|[^?]*/(?:(?:wp-)?log-?[io]n|sign[-_]?in|sso|authorize|sessions?/new)(?:\.\w+)?/?(?:[?;]|$)",
@@ -72,6 +73,15 @@ def get_site(url: str) -> str:
     return url.split("/", 3)[2].removeprefix("www.")
 
 
+def is_robots_url(url: str) -> bool:
+    return url.partition("?")[0].endswith("/robots.txt")
+
+
+def may_be_start(url: str) -> bool:
+    """Check whether the URL looks like that of a sitemap or a home page."""
+    return _SITEMAP.search(url) is not None or url == f"{get_origin(url)}/"
+
+
 def is_login_url(url: str) -> bool:
     return _LOGIN.match(url) is not None
 
@@ -99,6 +109,12 @@ class CrawlScope:
     def has_url(self, url: str) -> bool:
         path = url[len(get_origin(url)) :]
         return self.has_site(url) and bool(self._include.match(path)) and not self._exclude.match(path)
+
+
+def compile_path_patterns(patterns: Iterable[str]) -> Callable[[str], bool]:
+    """Return a test of whether the path and query of a normalized URL match one of the patterns."""
+    match = _compile_globs(patterns).match
+    return lambda url: match(url, len(get_origin(url))) is not None
 
 
 def _compile_globs(patterns: Iterable[str]) -> re.Pattern[str]:

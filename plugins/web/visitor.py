@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
@@ -14,11 +15,22 @@ from plugins.http.fetch import REDIRECT_STATUSES, HttpRequest
 from plugins.web.browser import Browser
 from plugins.web.client import FORBIDDEN_REASON, SiteClient, SiteRequest, SiteResponse
 from plugins.web.downloads import Downloader
+from plugins.web.extraction import Extractor
 from plugins.web.login import LoginSession
 from plugins.web.options import CrawlOptions
 from plugins.web.page import WebPage, apply_robots_rules, extract_html_page, filter_robots_headers, parse_sitemap
 from plugins.web.parameters import ParameterFilter
-from plugins.web.urls import CrawlScope, get_origin, get_site, is_login_url, is_logout_url, normalize_url, resolve_links
+from plugins.web.urls import (
+    CrawlScope,
+    get_origin,
+    get_site,
+    is_login_url,
+    is_logout_url,
+    is_robots_url,
+    may_be_start,
+    normalize_url,
+    resolve_links,
+)
 
 if TYPE_CHECKING:
     import aiohttp
@@ -27,7 +39,7 @@ REFUSED_REASON = "the server refuses it"
 NOT_FOUND_REASON = "no such page"
 MAX_TABS = 4
 """Pages that are rendered at once. Each is a process of about 100 MB."""
-_SITEMAP_SUFFIXES = (".xml", ".txt", ".gz")
+_SITEMAP_TYPE = re.compile(r"[/+]xml|gzip|text/plain", re.IGNORECASE)
 
 VisitOutcome = WebPage | Dropped | CollectError
 
@@ -47,6 +59,7 @@ class PageFetcher:
             client, self._session, options.download, seeds[0], is_preview=is_preview
         )
         self._parameters = ParameterFilter(options, context.warn)
+        self.extractor = Extractor(options)
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 
     @property
@@ -64,7 +77,8 @@ class PageFetcher:
             return Dropped("a link to log in or out", example=url)
         browser = self._browser if self._browser is not None and self._rendered.has_url(url) else None
         validators = cached_page.validators if cached_page and not browser else {}
-        fetch = functools.partial(self._request_page, SiteRequest(url, validators), browser, start=start)
+        request = SiteRequest(url, validators, obeys_robots=not is_robots_url(url))
+        fetch = functools.partial(self._request_page, request, browser, start=start)
         try:
             async with self._tabs if browser else contextlib.nullcontext():
                 response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
@@ -135,7 +149,7 @@ class PageFetcher:
             return Retryable(f"GET {url.partition('?')[0]}: the response is {error}", code="unreadable")
         if page is None and response.is_html:
             body = self._parameters.clean_page(response.body, list_cookie_values)
-            page = extract_html_page(url, body, response.charset, self._options.fields)
+            page = extract_html_page(url, body, response.charset, self.extractor)
         if page is None:
             return Dropped("not an HTML page", example=url)
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)
@@ -145,5 +159,8 @@ class PageFetcher:
 
 
 def _may_be_sitemap(response: SiteResponse) -> bool:
-    content_type = response.headers.get("Content-Type", "").lower()
-    return "xml" in content_type or "gzip" in content_type or response.url.partition("?")[0].endswith(_SITEMAP_SUFFIXES)
+    return bool(_SITEMAP_TYPE.search(response.headers.get("Content-Type", ""))) or may_be_start(response.url)
+
+
+def is_page_gone(outcome: VisitOutcome) -> bool:
+    return isinstance(outcome, Dropped) and outcome.reason == NOT_FOUND_REASON

@@ -1,7 +1,7 @@
-"""`make bench ONLY=crawl`: a node and Scrapy crawl the same sites on loopback, and store title and links of each page.
+"""`make bench ONLY=crawl`: a node and Scrapy crawl the same sites on loopback, and store the same items.
 
-A page has 5 KB, 20 links and an ETag. CPU time covers all processes of a crawler, but not the server. On a busy host
-only the CPU time says something.
+A page has 5 KB, 20 links, 5 items with a name, a link and a decimal price, and an ETag. CPU time covers all processes
+of a crawler, but not the server. On a busy host only the CPU time says something.
 """
 
 import asyncio
@@ -18,10 +18,15 @@ import uvloop
 from tests.connectors.programs import ensure_installed
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
-PAGES = 10_000
+PAGES = 5_000
 """Of each site."""
+ITEMS = 5
+"""Of each page."""
+FIELDS = {"name": "h2", "link": "a@href", "price": {"css": ".price", "type": "decimal"}}
 TEXT = f"<p>{'Some words of a <b>page</b> and some more of them. ' * 2}{'word ' * 60}</p>" * 10
 SPIDER = """
+from decimal import Decimal
+
 import scrapy
 
 class Pages(scrapy.Spider):
@@ -33,7 +38,13 @@ class Pages(scrapy.Spider):
 
     def parse(self, response):
         links = [response.urljoin(link) for link in response.xpath("//a/@href").getall()]
-        yield {"url": response.url, "title": response.xpath("//title/text()").get(), "links": links}
+        for item in response.css(".product"):
+            yield {
+                "url": response.url,
+                "name": item.css("h2::text").get(),
+                "link": response.urljoin(item.css("a::attr(href)").get()),
+                "price": Decimal(item.css(".price::text").get()),
+            }
         for link in links:
             if link not in self.seen:  # much faster than Scrapy's own filter
                 self.seen.add(link)
@@ -42,7 +53,13 @@ class Pages(scrapy.Spider):
 
 
 def build_response(number: int) -> bytes:
-    links = "".join(f'<li><a href="/page/{(number * 20 + n) % PAGES}">link</a></li>' for n in range(1, 21))
+    anchors = [f'<a href="/page/{(number * 20 + n) % PAGES}">link</a>' for n in range(1, 21)]
+    links = "".join(
+        f'<li class="product"><h2>Tea {number}-{n}</h2>{anchor}<b class="price">{number}.50</b></li>'
+        if n < ITEMS
+        else f"<li>{anchor}</li>"
+        for n, anchor in enumerate(anchors)
+    )
     body = f"<!doctype html><title>Page {number}</title><ul>{links}</ul>{TEXT}"
     head = f'Content-Type: text/html; charset=utf-8\r\nETag: "1"\r\nContent-Length: {len(body)}'
     return f"HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}".encode()
@@ -67,33 +84,39 @@ def read_cpu_seconds(pid: int) -> float:
     return sum(sum(process.cpu_times()[:2]) for process in (node, *node.children()))
 
 
-def print_result(name: str, pages: int, began: float, cpu: float) -> None:
+def print_result(name: str, pages: int, began: float, cpu: float) -> tuple[float, float]:
+    """Print and return the pages a second, and the CPU seconds of a page."""
     rate = pages / (time.monotonic() - began)
     print(f"{name:24} {pages:,} pages {rate:7,.0f} pages/s {cpu / pages * 1e6:7,.0f} us of CPU a page")
+    return rate, cpu / pages
 
 
-async def crawl_with_node(folder: Path, urls: list[str]) -> None:
+async def crawl_with_node(folder: Path, urls: list[str]) -> tuple[float, float]:
     mesh = Mesh(folder, ["a"])
     with mesh.config.open("a") as config:
         config.write('[network]\nallow = ["127.0.0.1"]\n')
     async with mesh:
         (node,) = mesh.nodes
-        source = {"plugin": "crawl", "urls": urls, "links": True, "concurrency": 16}
+        source = {"plugin": "crawl", "urls": urls, "items": ".product", "fields": FIELDS, "concurrency": 16}
         began, before = time.monotonic(), read_cpu_seconds(node.pid)
         await submit_task(node, {"name": "t", "source": source, "sink": {"plugin": "jsonl", "path": "out"}})
         task = await wait_for_end(node, "t", 600)
         assert task.run is not None
-        assert task.run.records.written == PAGES * len(urls), task
-        print_result(f"collect-node, sites: {len(urls)}", PAGES * len(urls), began, read_cpu_seconds(node.pid) - before)
+        assert task.run.records.written == ITEMS * PAGES * len(urls), task
+        return print_result(
+            f"collect-node, sites: {len(urls)}", PAGES * len(urls), began, read_cpu_seconds(node.pid) - before
+        )
 
 
-async def crawl_with_scrapy(folder: Path, urls: list[str]) -> None:
+async def crawl_with_scrapy(folder: Path, urls: list[str]) -> tuple[float, float]:
     (folder / "spider.py").write_text(SPIDER.replace("URLS", json.dumps(urls)))
     command = [str(ensure_installed("scrapy")), "runspider", "spider.py", "-o", "out.jsonl", "-L", "ERROR"]
     began, before = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     await (await asyncio.create_subprocess_exec(*command, cwd=folder, start_new_session=True)).wait()
     cpu = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
-    print_result(f"Scrapy, sites: {len(urls)}", (folder / "out.jsonl").read_bytes().count(b"\n"), began, cpu)
+    return print_result(
+        f"Scrapy, sites: {len(urls)}", (folder / "out.jsonl").read_bytes().count(b"\n") // ITEMS, began, cpu
+    )
 
 
 async def main() -> None:
@@ -101,9 +124,12 @@ async def main() -> None:
     servers = [await asyncio.get_running_loop().create_server(lambda: Site(pages), "127.0.0.1", 0) for _ in range(2)]
     urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/page/0" for server in servers]
     print(f"{psutil.cpu_count()} cores, of which other work takes {psutil.cpu_percent(1):.0f} %")
+    results = []
     for crawler, sites in ((crawl_with_node, urls[:1]), (crawl_with_node, urls), (crawl_with_scrapy, urls[:1])):
         with tempfile.TemporaryDirectory() as folder:
-            await crawler(Path(folder), sites)
+            results.append(await crawler(Path(folder), sites))
+    (rate, cpu), _, (scrapy_rate, scrapy_cpu) = results
+    print(f"one site: {rate / scrapy_rate:.1f} times as fast as Scrapy, {scrapy_cpu / cpu:.1f} times by CPU time")
 
 
 if __name__ == "__main__":

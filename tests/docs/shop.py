@@ -34,8 +34,12 @@ FILES = {
     json.dumps(ORDER) + "\n",
 )
 PAGES = {
-    "/": ("text/html", '<a href="/products/tea">Tea</a>'),
-    "/products/tea": ("text/html", '<h1>Tea</h1><p class="price">9.50</p>'),
+    "/": ("text/html", '<a href="/category/tea">Tea</a>'),
+    "/category/tea": (
+        "text/html",
+        '<li class="product"><h2><a href="/products/tea">Tea</a></h2><p class="price">9.50</li><table><tr><td>Tea',
+    ),
+    "/products/tea": ("text/html", '<h1>Tea</h1><p class="price">9.50</p><p class="sku">T-1</p>'),
     "/robots.txt": ("text/plain", ""),
     "/feed.xml": ("text/xml", '<rss version="2.0"><channel><item><guid>1</guid></item></channel></rss>'),
 }

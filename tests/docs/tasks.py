@@ -27,7 +27,7 @@ TASKS = {
     f"{page.stem.lower()}-{number}": text
     for page in GUIDES
     for number, text in enumerate(read_blocks(page, "toml"), 1)
-    if "source" in tomllib.loads(text)
+    if "source" in tomllib.loads(text) and page.stem != "scrape-a-shop"  # tests/scenarios/test_scrape_shop.py runs it
 } | {
     f"part-{number}": _wrap_http_options(part)
     for number, part in enumerate(read_blocks(DOCS / "plugins/http.md", "toml part"))

@@ -696,8 +696,7 @@ def _set_cursor(
     """Build the command that sets the cursor. Without one the task starts over. Raises Refused 409."""
     spec = rebind_spec(reader.effective.current, connections, registry)
     source = registry.find_source(spec.source["plugin"]) or Source
-    compares = source.tracks_changes and source.modes == {"full"}  # as a crawl does
-    if (spec.mode == "full" and not compares) or not source.replayable:
+    if (spec.mode == "full" and not source.compares_runs) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle_task(reader)

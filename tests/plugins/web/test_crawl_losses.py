@@ -269,4 +269,4 @@ async def test_a_record_has_the_content_of_its_own_url(site: Site, order: int) -
 )  # fmt: skip
 def test_charsets_are_found_as_in_a_browser(header: str | None, head: str, encoding: str, title: str) -> None:
     body = f"{head}<title>{title}</title>".encode(encoding)
-    assert extract_html_page("http://h/", body, header, {}).fields["title"] == title
+    assert extract_html_page("http://h/", body, header).fields["title"] == title

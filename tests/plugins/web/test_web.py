@@ -13,6 +13,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent
 from collect_node.plugin.testing import MemoryCache, check_source, make_context
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.web.crawl import CrawlSource
+from plugins.web.extraction import Extractor
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
 from plugins.web.page import extract_html_page
@@ -128,7 +129,8 @@ def test_selectors_become_fields() -> None:
         "b": "b@html",
         "no": "h1",
     }
-    assert extract_html_page("http://h/", html.encode("koi8-r"), None, fields).fields == {
+    options = CrawlOptions(urls=["http://h/"], fields=fields)
+    assert extract_html_page("http://h/", html.encode("koi8-r"), None, Extractor(options)).fields == {
         "title": "Чай", "text": "12 3", "all": ["12", "3"], "image": "http://h/shop/t.png", "data": '{"a": 1}',
         "b": "<b>2</b>", "no": None,
     }  # fmt: skip
@@ -280,7 +282,7 @@ async def test_what_is_no_whole_feed_fails(site: Site, body: str) -> None:
     ],
 )
 def test_a_slightly_wrong_charset_is_tolerated(charset: str, data: bytes, title: str) -> None:
-    assert extract_html_page("http://h/", b"<title>%s</title>" % data, charset, {}).fields["title"] == title
+    assert extract_html_page("http://h/", b"<title>%s</title>" % data, charset).fields["title"] == title
 
 
 async def test_a_sitemap_of_text_and_a_refresh_lead_to_pages(site: Site) -> None:

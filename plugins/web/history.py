@@ -1,0 +1,97 @@
+"""Stores what a crawl has found, and loads it for the next one.
+
+Each plan puts its own name into `source_state`, and each finished shard stores its last position under that name in the
+durable cache. The node passes on only the state of published runs. There is none after the task has changed, or after a
+crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
+
+An incremental crawl that fails may have changed a sink that upserts. So it logs the keys of its records before it sends
+them, and the next crawl treats these items as changed, even if the site has reverted them.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from collect_node.plugin import Position, Retryable, ShardPlan
+from collect_node.plugin.context import Cache
+from plugins.web.frontier import SEGMENT_TTL, CrawlResult, Frontier, ItemState
+from plugins.web.urls import CrawlScope
+
+
+class CrawlHistory:
+    """The last published crawl of a shard.
+
+    Attributes:
+        results: What it found at each URL. None: there was such a crawl, but it is no longer stored.
+        items: Its items, by key.
+        edited: It has left no state, so it may have had other options.
+
+    """
+
+    def __init__(self, cache: Cache, shard: ShardPlan) -> None:
+        self._cache, self._shard = cache, shard.key
+        self._name: str | None
+        self._last: str | list[Position] | None
+        self._name, self._last = shard.end or (None, None)
+        self.results: dict[str, CrawlResult] | None = {}
+        self.items: dict[str, ItemState] = {}
+        self.edited = isinstance(self._last, list)
+        self._log_length = 0
+
+    async def load(self, scope: CrawlScope) -> None:
+        positions: Sequence[Position] = self._last or []
+        if isinstance(self._last, str):
+            stored = await self._cache.get("frontier", [f"{self._last} {self._shard}"], durable=True)
+            positions = [*map(msgspec.json.decode, stored.values())] or [None]
+        results: dict[str, CrawlResult] = {}
+        for position in positions:
+            if (frontier := await self._load_frontier(position)) is None:
+                self.results, self.items = None, {}
+                return
+            results |= {url: result for url, result in frontier.results.items() if scope.has_site(url)}
+            self.items |= {
+                key: item
+                for key, item in frontier.items.items()
+                if item.status != "deleted" and scope.has_site(item.page)
+            }
+        self.results = results
+
+    async def _load_frontier(self, position: Position) -> Frontier | None:
+        """Return None if it has expired, or if the task is from another mesh."""
+        if position is None:
+            return None
+        frontier = Frontier(self._cache)
+        try:
+            await frontier.restore_position(position)
+        except Retryable as error:
+            if error.code != "frontier":
+                raise
+            return None
+        return frontier
+
+    async def load_sent_items(self) -> None:
+        """Forget the digests of the items that unpublished crawls have sent since."""
+        while isinstance(self._last, str) and (
+            hits := await self._cache.get("frontier", [self._log_key], durable=True)
+        ):
+            name, sent = msgspec.json.decode(hits[self._log_key])
+            self._log_length += 1
+            for key, page in sent.items() if name != self._name else ():
+                self.items[key] = msgspec.structs.replace(
+                    self.items.get(key, ItemState(page, status="missed")), digest=""
+                )
+
+    async def log_sent_items(self, sent: Mapping[str, str]) -> None:
+        """`sent`: key -> page."""
+        if sent and isinstance(self._last, str):
+            entry = {self._log_key: msgspec.json.encode([self._name, sent])}
+            await self._cache.put("frontier", entry, ttl=SEGMENT_TTL, durable=True)
+            self._log_length += 1
+
+    @property
+    def _log_key(self) -> str:
+        return f"{self._last} {self._shard} sent {self._log_length}"
+
+    async def save_crawl(self, position: Position) -> None:
+        entry = {f"{self._name} {self._shard}": msgspec.json.encode(position)}
+        await self._cache.put("frontier", entry, ttl=SEGMENT_TTL, durable=True)

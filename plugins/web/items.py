@@ -1,0 +1,281 @@
+"""Turns the items of pages into records, each once, and compares them with those of the last published crawl.
+
+The state of every item is part of the frontier. So a position says exactly which items are stored, even in the middle
+of a list page, and a crawl that continues there skips them.
+
+A sink that upserts shows a record at once, long before the crawl knows whether a selector is broken. So an item that
+lacks a value which it is expected to have is held back. At the end of the crawl the selectors are judged on all items,
+and only then are the held ones released.
+"""
+
+import hashlib
+import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Record, Rejected, Schema
+from collect_node.plugin.changes import CHANGE
+from collect_node.plugin.data import SelectorMatches
+from collect_node.plugin.types import TEXT
+from plugins.web.downloads import has_missing_file
+from plugins.web.extraction import Extractor, Item
+from plugins.web.frontier import Frontier, ItemState
+from plugins.web.options import choose_key, has_items, is_url_pattern
+from plugins.web.page import WebPage
+from plugins.web.selectors import FieldType, Selector, expand_selector
+
+MIN_LOST_VALUES = 5
+"""A selector that still finds something, or that has always been rare, is broken only if it loses this many values."""
+NO_KEY = "!"
+"""Begins the stand-in for the key of a dead letter that has none."""
+ItemStates = Mapping[str, ItemState]
+_encode_sorted = msgspec.json.Encoder(order="sorted").encode
+
+
+def hash_value(value: object) -> str:
+    return hashlib.blake2b(msgspec.json.encode(value), digest_size=8).hexdigest()
+
+
+def has_value(value: Any) -> bool:
+    return any(map(has_value, value)) if isinstance(value, list) else value is not None and value != ""
+
+
+def list_present_items(items: ItemStates) -> list[ItemState]:
+    """List the items whose fields the crawl has read."""
+    return [state for state in items.values() if state.status in ("", "held")]
+
+
+def _count_values(items: Iterable[ItemState]) -> Counter[str]:
+    counts = Counter[str]()
+    for names, count in Counter(state.found for state in items).items():
+        counts.update(dict.fromkeys(filter(None, names.split("\t")), count))
+    return counts
+
+
+class ItemRecorder:
+    """`before`: the items of the last published crawl. `incremental`: leave out the records that it had already."""
+
+    def __init__(self, extractor: Extractor, frontier: Frontier, before: ItemStates, *, incremental: bool) -> None:
+        self._options = options = extractor.options
+        self._frontier, self.before, self.is_incremental = frontier, before, incremental
+        self._key, self._has_items = choose_key(options), has_items(options)
+        self._selectors = {name: parts[0] for name, parts in {**extractor.fields, **extractor.detail_fields}.items()}
+        self._optional = {name for name, selector in self._selectors.items() if selector.optional}
+        self._implied = {"url"} if self._has_items else {"url", "depth", "title", "links"}
+        self._implied -= self._selectors.keys()
+        """The fields that no selector gives."""
+        named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
+        self._types = {
+            name: FieldType.parse(text, self._selectors.get(name, Selector())) for name, text in named.items()
+        }
+        self._needs_detail = not self._key or any(
+            name in extractor.detail_fields or name not in {"url", *extractor.fields} for name in self._key
+        )
+        """The key of an item is not known before its detail page is read."""
+        wanted = extractor.detail_fields.keys() - self._optional
+        self.expects_detail = len(wanted) > 1 or bool(options.detail and options.detail.jsonld)
+        """A detail page without any value is not a gap in the data, but some other page, such as a captcha."""
+        present = list_present_items(before)
+        self._usual = {name for name, count in _count_values(present).items() if 2 * count >= len(present)}
+        self.schema = self._build_schema()
+        self.sent: dict[str, Record] = {}
+        """The records of an incremental crawl that were returned since `take_sent_items`, by key."""
+
+    def _build_schema(self) -> Schema:
+        types = {name: kind.declared for name, kind in self._types.items()}
+        if self._has_items:
+            texts = {name: FieldType(TEXT, each).declared for name, each in self._selectors.items() if not each.jsonld}
+            types = {"url": TEXT} | texts | types
+        return Schema(tuple(Field(name, kind) for name, kind in types.items()))
+
+    def identify_item(self, record: Record, repeats: Counter[str]) -> str | None:
+        """Return the key of an item; None if it has none. `repeats`: counts equal items of a page that has no keys."""
+        if not self._key:
+            digest = self._digest_record(record) + ("" if self.is_incremental else hash_value(record["url"]))
+            repeats[digest] += 1
+            return f"{digest} {repeats[digest]}"
+        try:
+            values = [self._convert_field(name, record.get(name)) for name in self._key]
+        except ValueError:
+            return None
+        return _encode_sorted(values).decode() if all(map(has_value, values)) else None
+
+    def is_known(self, item: Item) -> bool:
+        """Check whether an item is recorded already, so that its detail page is not needed."""
+        key = None if self._needs_detail else self.identify_item({"url": item.link, **item.fields}, Counter())
+        return key in self._frontier.items
+
+    def add_item(
+        self, key: str | None, record: Record, page: str, item: Item, *, lost: bool
+    ) -> Record | Rejected | None:
+        """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
+        found = [name for name, value in record.items() if name not in self._implied and has_value(value)]
+        state = ItemState(page, self._digest_record(record), sys.intern("\t".join(found)), item.link or "")
+        try:
+            if item.error:
+                raise ValueError(item.error)
+            converted = self._convert_record(record)
+            if key is None:
+                raise ValueError(f"its key has no value: {', '.join(self._key)}")
+        except ValueError as error:
+            if (key := key or NO_KEY + hash_value([page, record])) in self._frontier.items:
+                return None
+            self._frontier.set_item(key, replace(state, digest="", status="lost" if lost else "rejected"))
+            return Rejected(
+                record,
+                f"{record.get('url') or page}: {error}",
+                "item" if item.error else "type" if key[0] != NO_KEY else "key",
+            )
+        old = self.before.get(key)
+        expected = self._usual if old is None or not old.found else set(old.found.split("\t"))
+        if (
+            expected
+            and (old is None or old.digest != state.digest)
+            and expected.difference(found, self._optional, [""])
+        ):
+            self._frontier.set_item(key, replace(state, status="held", held=record))
+            return None
+        return self._send_record(key, state, converted)
+
+    def list_last_records(self, deleted: Iterable[str]) -> Iterator[Record]:
+        """Release the held items, and report the deleted ones. Each is noted only when it is taken."""
+        for key, state in [pair for pair in self._frontier.items.items() if pair[1].held is not None]:
+            if record := self._send_record(
+                key, replace(state, status="", held=None), self._convert_record(state.held or {})
+            ):
+                yield record
+        for key in deleted:
+            self._frontier.set_item(key, ItemState(self.before[key].page, status="deleted"))
+            self.sent[key] = dict(zip(self._key, msgspec.json.decode(key), strict=True)) | {CHANGE: "delete"}
+            yield self.sent[key]
+
+    def take_sent_items(self) -> dict[str, str]:
+        """Return key -> page of the records in a batch. The next crawl sends those with a failed download again."""
+        sent, self.sent, download = self.sent, {}, self._options.download
+        for key, record in sent.items():
+            if download and any(has_missing_file(record, name) for name in download.fields):
+                self._frontier.set_item(key, replace(self._frontier.items[key], digest=""))
+        return {key: self._frontier.items[key].page for key in sent}
+
+    def _send_record(self, key: str, state: ItemState, record: Record) -> Record | None:
+        self._frontier.set_item(key, state)
+        if not self.is_incremental:
+            return record
+        if (old := self.before.get(key)) is not None and old.digest == state.digest:
+            return None
+        self.sent[key] = record | {CHANGE: "update" if old else "insert"} if self._options.report_deleted else record
+        return self.sent[key]
+
+    def _digest_record(self, record: Record) -> str:
+        """Digest the content. An item that has only moved to another list page, or to another depth, is unchanged."""
+        moves = "depth" if not self._has_items else "" if self._options.detail or "url" in self._selectors else "url"
+        content = {name: value for name, value in record.items() if name != moves}
+        return hashlib.blake2b(_encode_sorted(content), digest_size=8).hexdigest()
+
+    def _convert_record(self, record: Record) -> Record:
+        return record | {name: self._convert_field(name, record[name]) for name in self._types if name in record}
+
+    def _convert_field(self, name: str, value: Any) -> Any:
+        if value is None or (kind := self._types.get(name)) is None:
+            return value
+        try:
+            return kind.convert_field(value)
+        except ValueError as error:
+            remedy = "use regex, format or decimal_separator, or change the type"
+            raise ValueError(f"{name} = {value!r:.80} is not of type {kind.item}: {error}; {remedy}") from None
+
+    def list_vanished_items(self) -> dict[str, ItemState]:
+        items = self._frontier.items
+        return {key: old for key, old in self.before.items() if key not in items and not key.startswith(NO_KEY)}
+
+    def list_lost_details(self) -> list[str]:
+        """List the detail pages that the last crawl could read, and this one cannot."""
+        had_records = {state.link for state in list_present_items(self.before)}
+        return sorted({state.link for state in self._frontier.items.values() if state.status == "lost"} & had_records)
+
+    def find_broken_field(self, *, edited: bool) -> str:
+        """Describe a selector that has lost most of its values. `edited`: the last crawl may have had other options."""
+        old = list_present_items(self.before)
+        new = [
+            state
+            for state in self._frontier.items.values()
+            if state.status in ("", "held") or (state.status == "rejected" and (state.link or not self._options.detail))
+        ]
+        counts = _count_values(new)
+        for name, had in _count_values(old).items():
+            found, expected = counts[name], had * len(new) / len(old)
+            if name in self._optional or (edited and (found or name not in self._selectors)) or 2 * found >= expected:
+                continue
+            if expected - found >= MIN_LOST_VALUES or (not found and name in self._usual):
+                selector = f" ({self._selectors[name]})" if name in self._selectors else ""
+                return (
+                    f"the selector of the field {name!r}{selector} finds {found or 'nothing'} in {len(new):,} items, "
+                    f"but had a value in {had:,} of {len(old):,} in the last crawl"
+                )
+        return ""
+
+    def list_empty_fields(self) -> list[str]:
+        """Name the fields that have no value in any item."""
+        counts = _count_values(items := self._frontier.items.values())
+        names = [*self._selectors, *self._options.types] if items else []
+        return [name for name in dict.fromkeys(names) if not (counts[name] or name in self._optional | self._implied)]
+
+
+def describe_item_selector(extractor: Extractor) -> SelectorMatches | None:
+    """Return the option that finds the items of a page, if there is one."""
+    options = extractor.options
+    given = {"items": options.items, "jsonld": options.jsonld, "table": options.table}
+    return next((SelectorMatches(name, "any" if text is True else text) for name, text in given.items() if text), None)
+
+
+class SelectorTally:
+    """Counts what each selector finds, for `collect try`."""
+
+    def __init__(self, extractor: Extractor) -> None:
+        self._extractor, options = extractor, extractor.options
+        self._follow = {text: SelectorMatches("follow", text) for text in options.follow if not is_url_pattern(text)}
+        self._store = SelectorMatches("store", ", ".join(options.store))
+        self._items = describe_item_selector(extractor) or SelectorMatches("", "")
+        self._link = SelectorMatches(
+            "detail.link", str(expand_selector(options.detail.link)[0]) if options.detail else ""
+        )
+        self._fields, self._detail_fields = (
+            {name: SelectorMatches(prefix + name, ", ".join(map(str, parts))) for name, parts in fields.items()}
+            for prefix, fields in (("", extractor.fields), ("detail.", extractor.detail_fields))
+        )
+
+    def count_page(self, url: str, page: WebPage, items: list[Item] | None) -> None:
+        """Count a page. `items`: None if it is not stored."""
+        for text, links in page.followed.items():
+            _count_match(self._follow[text], links)
+        _count_match(self._store, None if items is None else url)
+        if items is not None:
+            _count_match(self._items, f"{len(items)} in {url}" if items else None)
+        for item in items or ():
+            _count_match(self._link, item.link)
+            for name, matches in self._fields.items():
+                _count_match(matches, item.fields.get(name))
+
+    def count_detail(self, page: WebPage) -> None:
+        for name, matches in self._detail_fields.items():
+            _count_match(matches, page.detail.get(name))
+
+    def list_matches(self) -> list[SelectorMatches]:
+        every = [*self._follow.values(), self._store, self._items, *self._fields.values(), self._link]
+        stream = self._extractor.options.stream
+        return [
+            replace(matches, name=f"{stream}: {matches.name}") if stream else matches
+            for matches in (*every, *self._detail_fields.values())
+            if matches.selector
+        ]
+
+
+def _count_match(matches: SelectorMatches, value: Any) -> None:
+    matches.tried += 1
+    if has_value(value):
+        matches.found += 1
+        matches.example = matches.example or (value if isinstance(value, str) else msgspec.json.encode(value).decode())

@@ -1,0 +1,181 @@
+"""Judges a finished crawl: whether it may be published, and which items have disappeared from the site."""
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from typing import NoReturn
+
+import msgspec
+
+from collect_node.plugin import Permanent, PluginContext
+from collect_node.plurals import format_count
+from plugins.web.frontier import RECORDED_KINDS, Frontier, ItemState
+from plugins.web.history import CrawlHistory
+from plugins.web.items import NO_KEY, ItemRecorder, describe_item_selector, list_present_items
+from plugins.web.losses import (
+    CrawlLosses,
+    compare_crawls,
+    compare_crawls_after_edit,
+    list_failed_urls,
+    resolve_result_kind,
+)
+from plugins.web.options import CrawlOptions, has_items
+from plugins.web.page import WebPage
+from plugins.web.visitor import PageFetcher, is_page_gone
+
+MAX_PROBES = 10
+"""How many missing pages are requested to see whether a site that has shrunk has really removed them."""
+LOST_PAGES_REMEDY = (
+    "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
+)
+
+
+class CrawlReview:
+    def __init__(
+        self,
+        context: PluginContext,
+        visitor: PageFetcher,
+        frontier: Frontier,
+        history: CrawlHistory,
+        recorder: ItemRecorder,
+    ) -> None:
+        self._context, self._visitor, self._frontier, self._history = context, visitor, frontier, history
+        self._options: CrawlOptions = context.options
+        self._recorder, self._vanished = recorder, recorder.list_vanished_items()
+        self._is_cut_off = len(frontier.known) >= self._options.max_pages
+        self._selector = describe_item_selector(visitor.extractor)
+
+    async def find_deleted_items(self, seeds: Sequence[str]) -> list[str]:
+        """Return the keys of the items that have certainly disappeared. The frontier keeps the uncertain ones.
+
+        Raises Permanent if the crawl must not replace the last published one.
+        """
+        if problem := self._find_broken_items() or self._recorder.find_broken_field(edited=self._history.edited):
+            await self._refuse_result(
+                f"{problem}. The last result stays. Correct the task with the help of `collect try`. If the site is "
+                "right, use `collect state reset`, or give the field `optional = true`",
+                "selector",
+            )
+        losses = await self._count_lost_pages(seeds)
+        uncertain = await self._probe_unlinked_pages(losses)
+        if losses.count > self._options.max_lost_pages:
+            url, reason = next(iter(losses.reasons.items()))
+            what = "the last result has" if self._history.results else "the last result may have"
+            await self._refuse_result(
+                f"the crawl could not read {format_count(losses.count, 'page')} that {what}, so that result stays; "
+                f"for example {url}: {reason}. Crawl again with `collect run`. {LOST_PAGES_REMEDY}",
+                "lost-pages",
+            )
+        self._warn_of_empty_selectors()
+        uncertain |= self._vanished.keys() if losses.count or self._is_cut_off else self._list_unreadable_items()
+        for key in sorted(uncertain):
+            self._frontier.set_item(key, msgspec.structs.replace(self._vanished[key], status="missed"))
+        if uncertain and self._options.report_deleted:
+            self._context.warn(
+                f"not reported as deleted, because the crawl may be incomplete: {format_count(len(uncertain), 'item')} "
+                f"that it did not find, for example on {self._vanished[min(uncertain)].page}"
+            )
+        return [key for key in self._vanished if key not in uncertain] if self._options.report_deleted else []
+
+    async def _refuse_result(self, problem: str, code: str) -> NoReturn:
+        await self._context.alert(problem)
+        raise Permanent(problem, code=code)
+
+    def _find_broken_items(self) -> str:
+        """Describe the fault if most items have vanished from pages that can still be read."""
+        if not (self._selector or self._options.store):
+            return ""
+        results, before = self._frontier.results, list_present_items(self._history.items)
+        now = [state for state in self._frontier.items.values() if state.status not in ("missed", "deleted")]
+        filled = {state.page for state in now}
+        emptied = [
+            state.page
+            for state in before
+            if state.page not in filled and resolve_result_kind(results, state.page) in RECORDED_KINDS
+        ]
+        has_lost_most = 2 * len(now) < len(before) < 2 * len(emptied) and not self._history.edited
+        if not (has_lost_most or (emptied and not now)):
+            return ""
+        counts = f"{format_count(len(now), 'item')} instead of {len(before):,}"
+        return f"{self._describe_selector()} finds nothing on {emptied[0]}, and the crawl has {counts}"
+
+    def _describe_selector(self) -> str:
+        if self._selector is None:
+            return f"store = {self._options.store}"
+        return f"the selector {self._selector.name} = {self._selector.selector!r}"
+
+    def _warn_of_empty_selectors(self) -> None:
+        stream = f"{self._options.stream}: " if self._options.stream else ""
+        if not self._frontier.items and (self._selector or self._options.store):
+            pages = format_count(len(self._frontier.results), "page")
+            self._context.warn(f"{stream}{self._describe_selector()} finds nothing in {pages}; see `collect try`")
+        if names := self._recorder.list_empty_fields():
+            self._context.warn(f"{stream}no record has a value for {', '.join(names)}; see `collect try`")
+        if self._history.results is None and self._recorder.is_incremental:
+            self._context.warn(f"{stream}the last crawl is no longer known, so every item was collected again")
+
+    async def _count_lost_pages(self, seeds: Sequence[str]) -> CrawlLosses:
+        before, now, allowed = self._history.results, self._frontier.results, self._options.max_lost_pages
+        if before is None:
+            losses = list_failed_urls(now)
+        elif self._history.edited:
+            losses = compare_crawls_after_edit(before, now, seeds)
+        else:
+            losses = compare_crawls(before, now)
+        if lost := self._recorder.list_lost_details():
+            losses.reasons = dict.fromkeys(lost, "this detail page gives no fields now") | losses.reasons
+            losses.count = max(losses.count, len(losses.reasons))
+        if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
+            for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
+                if not is_page_gone(await self._visitor.fetch_page(url, start=False)):
+                    losses.reasons[url] = "it has no record now, and less than half as many pages as before have one"
+                    losses.count = len(losses.missing)
+                    break
+        return losses
+
+    async def _probe_unlinked_pages(self, losses: CrawlLosses) -> set[str]:
+        """Request the pages of vanished items that the crawl did not reach. Returns the items that may still exist.
+
+        A list page that still has its items is lost: the link to the next page has probably changed.
+        """
+        is_list = bool(self._options.items or self._options.table)
+        is_decided = self._is_cut_off or self._history.edited or losses.count > self._options.max_lost_pages
+        if is_decided or not (is_list or self._options.report_deleted):
+            return set()
+        by_page: defaultdict[str, dict[str, ItemState]] = defaultdict(dict)
+        for key, state in self._vanished.items():
+            if state.page not in self._frontier.results:
+                by_page[state.page][key] = state
+        pages, step, uncertain = list(by_page), self._options.concurrency, set[str]()
+        for urls in (pages[first : first + step] for first in range(0, len(pages), step)):
+            outcomes = await asyncio.gather(*(self._visitor.fetch_page(url, start=False) for url in urls))
+            for url, outcome in zip(urls, outcomes, strict=True):
+                if not isinstance(outcome, WebPage):
+                    uncertain.update(() if is_page_gone(outcome) else by_page[url])
+                elif outcome.kind == "html" and (listed := self._list_remaining_items(url, outcome, by_page[url])):
+                    uncertain.update(listed)
+                    if is_list and any(not by_page[url][key].status for key in listed):
+                        losses.reasons[url] = "it still has items, but no link that the task follows leads there"
+        losses.count = max(losses.count, len(losses.reasons))
+        return uncertain
+
+    def _list_remaining_items(self, url: str, page: WebPage, earlier: dict[str, ItemState]) -> list[str]:
+        if not has_items(self._options):
+            return list(earlier)
+        repeats = Counter[str]()
+        names = {item.link or self._recorder.identify_item({"url": url, **item.fields}, repeats) for item in page.items}
+        return [key for key, state in earlier.items() if (state.link or key) in names]
+
+    def _list_unreadable_items(self) -> set[str]:
+        """List the vanished items that a failed page, or a dead letter without a key, may stand for."""
+        keyless = {
+            key: state.link or state.page for key, state in self._frontier.items.items() if key.startswith(NO_KEY)
+        }
+        failed = {url for url, result in self._frontier.results.items() if result.kind in ("failed", "redirect")}
+        places = failed | {*keyless.values()}
+        new_places = failed | {place for key, place in keyless.items() if key not in self._history.items}
+        return {
+            key
+            for key, state in self._vanished.items()
+            if state.link in places or state.page in (places if state.status == "missed" else new_places)
+        }

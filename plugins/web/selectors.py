@@ -1,0 +1,167 @@
+"""The selectors of a task file: their forms, their checks, and the types of their values."""
+
+import datetime as dt
+import re
+import unicodedata
+from re import _parser  # type: ignore[attr-defined]  # it has no stubs
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from collect_node.plugin import PluginOptions
+from collect_node.plugin.options import InvalidOption, about, require_package
+from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
+from collect_node.plugin.values import convert_value
+
+MAX_PARENTHESES = 24
+"""In one CSS selector. Nested pseudo-classes such as `:has(...)` multiply the work."""
+MAX_SELECTOR_LENGTH = 2000
+_XPATH = re.compile(r"\.{0,2}/|\(|\.{1,2}$|[a-z-]+\(")
+_ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+)|::attr\(([\w:-]+)\)|::text)", re.DOTALL)
+"""What follows a CSS selector: our `@href`, or the spellings of Scrapy."""
+_CURRENCY_CODE = re.compile(r"^[A-Z]{3}\b|\b[A-Z]{3}$")
+_GROUPED_NUMBERS = {
+    ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:[,'\s]\d{2,3})*[,'\s]\d{3}(?:\.\d+)?"),
+    ",": re.compile(r"[+-]?(?:[1-9]\d{0,2}(?:[.'\s]\d{3})+|\d+)(?:,\d+)?"),
+}
+"""By decimal separator."""
+
+
+class Selector(PluginOptions, kw_only=True):
+    """The long form of a selector."""
+
+    css: Annotated[str, about("A CSS selector. `@name` at its end takes an attribute.", "img@src")] = ""
+    xpath: Annotated[str, about("An XPath 1.0 expression.", ".//dt[.='SKU']/following-sibling::dd")] = ""
+    jsonld: Annotated[str, about("The path of a property in the JSON-LD data.", "offers.price")] = ""
+    regex: Annotated[
+        str, about("Take the first group, or the whole match. Without a selector it searches the HTML.", r"(\d+) left")
+    ] = ""
+    all: Annotated[bool, about("Take a list of all matches instead of the first one.", True)] = False
+    type: Annotated[str, about("The type of the value.", "decimal")] = ""
+    format: Annotated[str, about("The form of a date or time, as for `strptime`.", "%d.%m.%Y")] = ""
+    decimal_separator: Annotated[Literal[".", ","], about("What precedes the fraction of a number.", ",")] = "."
+    optional: Annotated[bool, about("It is no fault if the selector stops finding values.", True)] = False
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, (self.css, self.xpath, self.jsonld, self.regex)))
+
+
+AnySelector = str | list[str] | Selector
+"""A text is CSS or XPath. A list takes all matches of each of its texts."""
+
+
+def is_xpath(text: str) -> bool:
+    return _XPATH.match(text) is not None
+
+
+def expand_selector(selector: AnySelector) -> list[Selector]:
+    """Return the long form. Only a list of texts gives several, whose values are joined."""
+    if isinstance(selector, Selector):
+        return [selector]
+    takes_all = isinstance(selector, list)
+    return [
+        Selector(xpath=text, all=takes_all) if is_xpath(text) else Selector(css=text, all=takes_all)
+        for text in (selector if isinstance(selector, list) else [selector])
+    ]
+
+
+def split_attribute(css: str) -> tuple[str, str | None]:
+    """Return the CSS selector, and the attribute after it."""
+    match = _ATTRIBUTE.fullmatch(css)
+    return (match[1].strip(), match[2] or match[3]) if match else (css, None)
+
+
+def check_selector(option: str, selector: AnySelector, name: str = "") -> None:
+    """Raise InvalidOption if the selector cannot work. `name`: that of its field."""
+    for part in expand_selector(selector) or [Selector()]:
+        if part.xpath:
+            require_package(option, "lxml", "web")
+        if fault := _find_fault(part):
+            allowed = '"h1", "a.next@href", "//h1", ["li"] or { css = ".price", type = "decimal" }'
+            raise InvalidOption(option, f"{name}: {fault}" if name else fault, allowed=allowed)
+
+
+def _find_fault(selector: Selector) -> str:
+    """Find a fault. This runs in the node, so no selector is applied to more than an empty page."""
+    if selector.css.count("(") > MAX_PARENTHESES:
+        return f"the selector has more than {MAX_PARENTHESES} parentheses"
+    if not 0 < len(str(selector)) <= MAX_SELECTOR_LENGTH:
+        return f"needs css, xpath, jsonld or regex, with at most {MAX_SELECTOR_LENGTH} characters"
+    if sum(map(bool, (selector.css, selector.xpath, selector.jsonld))) > 1:
+        return "may have only one of css, xpath and jsonld"
+    try:
+        _parser.parse(selector.regex)  # compiling takes milliseconds for each wide character class
+    except (re.error, OverflowError, RecursionError) as error:
+        return f"{selector.regex!r} is not a regular expression: {error}"
+    try:
+        parse_type(selector.type or "text")
+    except ValueError as error:
+        return str(error)
+    return _find_xpath_fault(selector.xpath) if selector.xpath else _find_css_fault(selector.css)
+
+
+def _find_xpath_fault(xpath: str) -> str:
+    from lxml import etree
+
+    try:
+        etree.XPath(xpath, regexp=False)
+    except (etree.XPathError, ValueError) as error:
+        return f"{xpath!r} is not an XPath 1.0 expression: {error}"
+    return ""
+
+
+def _find_css_fault(text: str) -> str:
+    from selectolax.lexbor import LexborHTMLParser, SelectolaxError
+
+    try:
+        LexborHTMLParser("").css(split_attribute(text)[0] or "*")
+    except SelectolaxError:
+        return f"{text!r} is no CSS selector"
+    return ""
+
+
+class FieldType(msgspec.Struct, frozen=True):
+    """Converts the texts of a field. `item`: the type of one value; the field is a list of them if `selector.all`."""
+
+    item: Type
+    selector: Selector
+
+    @classmethod
+    def parse(cls, text: str, selector: Selector) -> "FieldType":
+        parsed = parse_type(text)
+        return cls(parsed.children[0].type if parsed.kind == "list" and selector.all else parsed, selector)
+
+    @property
+    def declared(self) -> Type:
+        return build_list_type(self.item) if self.selector.all else self.item
+
+    def convert_field(self, value: Any) -> Any:
+        """Return the value in its Python form. Raises ValueError."""
+        return [*map(self._convert_value, value)] if self.selector.all else self._convert_value(value)
+
+    def _convert_value(self, value: Any) -> Any:
+        kind = self.item.kind
+        if isinstance(value, str) and kind != "text":
+            if not (value := value.strip()):
+                return None
+            if kind in INTEGER_RANGES or kind in FLOAT_KINDS or kind == "decimal":
+                value = _normalize_number(value, self.selector.decimal_separator)
+            elif kind == "json":
+                value = msgspec.json.decode(value)
+            elif self.selector.format:
+                moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
+                value = (moment.date() if kind == "date" else moment.time() if kind == "time" else moment).isoformat()
+        converted = convert_value(value, self.item)
+        return value if kind == "json" else converted
+
+
+def _normalize_number(text: str, separator: str) -> str:
+    """Remove a currency and the separators of thousands. Any other text stays, so that the conversion fails."""
+    if not text.replace(".", "").isdigit():
+        text = "".join(char for char in _CURRENCY_CODE.sub("", text) if unicodedata.category(char) != "Sc")
+        text = text.strip().replace("\N{MINUS SIGN}", "-")
+    if _GROUPED_NUMBERS[separator].fullmatch(text):
+        return re.sub(rf"[^\d+{separator}-]", "", text).replace(",", ".")
+    if separator == "," or "," in text:
+        raise ValueError(f"it is not a number with the decimal_separator {separator!r}")
+    return text

@@ -1,0 +1,120 @@
+"""Reads what a page has in a structured form, and therefore needs no selectors: JSON-LD and tables."""
+
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from collect_node.plugin import Record
+from plugins.http.body import decode_json
+
+if TYPE_CHECKING:
+    from selectolax.lexbor import LexborNode
+
+MAX_COLUMNS = 1000
+"""Of one cell, as in the HTML standard."""
+_WRAPPER = re.compile(r"^(?:\s|<!--|//|/\*|\*/|<!\[CDATA\[)+")
+_CONTROL = re.compile(r"[\x00-\x1f]")
+_BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
+
+
+def extract_text(node: "LexborNode") -> str:
+    """Return the text as a reader sees it, on one line."""
+    has_elements = (child := node.child) is not None and (child.next is not None or not child.is_text_node)
+    if has_elements and node.tag not in ("script", "style") and node.css_first(f"script, style, {_BLOCKS}") is not None:
+        node = node.clone()
+        node.strip_tags(["script", "style"])
+        for block in node.css(_BLOCKS):
+            if block.parent is not None:
+                block.insert_before(" ")
+                block.insert_after(" ")
+    return " ".join(node.text().split())
+
+
+def parse_jsonld(node: "LexborNode") -> tuple[list[Record], list[str]]:
+    """Return the top-level objects of all JSON-LD scripts, and the scripts that are not JSON."""
+    objects: list[Any] = []
+    damaged = []
+    for script in node.css('script[type^="application/ld+json" i]'):
+        # Many sites leave line breaks in strings, or wrap the data in a comment.
+        text = _CONTROL.sub(" ", _WRAPPER.sub("", script.text()))
+        try:
+            data = decode_json(re.sub(r"(?<=[}\]])(?:\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode(), lambda _: None)
+        except (ValueError, RecursionError):
+            damaged += [text] if text.strip() else []
+            continue
+        for part in _as_list(data):
+            objects += _as_list(part.get("@graph", part)) if isinstance(part, dict) else []
+    return [part for part in objects if isinstance(part, dict)], damaged
+
+
+def find_typed_objects(objects: list[Record], name: str) -> Iterator[Record]:
+    """Yield the objects with this `@type` at any depth, except those within such an object."""
+    stack: list[Any] = objects[::-1]
+    while stack:
+        if isinstance(value := stack.pop(), list):
+            stack += reversed(value)
+        elif isinstance(value, dict):
+            if any(re.split("[/:#]", str(kind))[-1] == name for kind in _as_list(value.get("@type"))):
+                yield value
+            else:
+                stack += reversed(value.values())
+
+
+def follow_path(objects: list[Record], path: str) -> list[Any]:
+    """Return the values at a path such as `offers.price`, through all lists. The path may begin with a type."""
+    names = path.split(".")
+    values: list[Any] = objects
+    if names[0][:1].isupper():
+        values = list(find_typed_objects(objects, names.pop(0)))
+    for name in names:
+        values = [item for value in values if isinstance(value, dict) for item in _as_list(value.get(name))]
+    return values
+
+
+def _as_list(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [] if value is None else [value]
+
+
+def read_table(table: "LexborNode") -> Iterator[tuple["LexborNode", Record]]:
+    """Yield each row below the header, with its cells by column name. A merged cell counts for all that it covers."""
+    headers: list[list[str]] = []
+    names: list[str] = []
+    for row, texts, is_header in _expand_rows(table):
+        if is_header and not names:
+            headers.append(texts)
+        elif any(texts) and not (is_header and texts in headers):
+            names = names if len(names) >= len(texts) else _name_columns(headers, len(texts))
+            yield row, dict.fromkeys(names) | {name: text or None for name, text in zip(names, texts, strict=False)}
+
+
+def _expand_rows(table: "LexborNode") -> Iterator[tuple["LexborNode", list[str], bool]]:
+    """Yield each row with the text of each column, and whether it looks like a header."""
+    for section in (child for child in table.iter() if child.tag in ("thead", "tbody", "tfoot")):
+        rows = [row for row in section.iter() if row.tag == "tr"]
+        above: dict[int, tuple[str, int]] = {}  # column -> a text, and the last row that it covers
+        for number, row in enumerate(rows):
+            above = {column: cell for column, cell in above.items() if cell[1] >= number}
+            cells, column = [cell for cell in row.iter() if cell.tag in ("td", "th")], 0
+            for cell in cells:
+                text, last = extract_text(cell), number + (_read_span(cell, "rowspan") or len(rows)) - 1
+                for _ in range(max(1, min(_read_span(cell, "colspan"), MAX_COLUMNS - column))):
+                    while column in above:
+                        column += 1
+                    above[column] = text, last
+            texts = [above.get(column, ("", 0))[0] for column in range(max(above, default=-1) + 1)]
+            tags = {cell.tag for cell in cells if number or cell is not cells[0] or cell.text().strip()}
+            yield row, texts, section.tag == "thead" or tags == {"th"}
+
+
+def _read_span(cell: "LexborNode", name: str) -> int:
+    text = (cell.attributes.get(name) or "").strip()
+    return int(text) if text.isdecimal() and len(text) < 6 else 1
+
+
+def _name_columns(headers: list[list[str]], count: int) -> list[str]:
+    names: dict[str, None] = {}
+    for column in range(max([count, *map(len, headers)])):
+        parts = dict.fromkeys(header[column] for header in headers if column < len(header) and header[column])
+        name = " ".join(parts) or f"column_{column + 1}"
+        names[f"{name}_{column + 1}" if name in names else name] = None
+    return list(names)

@@ -1,0 +1,258 @@
+"""Items, detail pages and incremental crawls, on the generated shop."""
+
+from collections.abc import AsyncIterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, Permanent, Record
+from collect_node.plugin.testing import FolderRoots, MemoryCache, make_context
+from plugins.option_decoding import decode_options
+from plugins.web.crawl import CrawlSource
+from plugins.web.options import CrawlOptions
+from tests.plugins.web.shop import Shop, generate_product, serve_shop
+
+PRICE = {"css": ".price", "type": "decimal"}
+DETAIL = {"link": "h2 a", "fields": {"sku": ".sku", "description": "//p[@class='description']"}}
+LISTS: dict[str, Any] = {"follow": ["/category/*"], "items": ".product", "fields": {"name": "h2", "price": PRICE}}
+WAYS: dict[str, dict[str, Any]] = {
+    "pages": {"store": ["/products/*"], "fields": {"name": "h1", "price": PRICE}},
+    "details": {**LISTS, "detail": DETAIL},
+    "details, all links": {**LISTS, "follow": [], "detail": DETAIL},
+    "a key of the detail page": {**LISTS, "detail": DETAIL, "key": ["sku"]},
+    "lists": {**LISTS, "follow": ["nav a", "a.next"], "key": ["name"]},
+    "json-ld": {
+        "jsonld": "Product",
+        "key": ["sku"],
+        "fields": {"price": {"jsonld": "offers.price", "type": "decimal"}},
+    },
+}
+each_way = pytest.mark.parametrize("way", WAYS.values(), ids=list(WAYS))
+
+
+class Crawler:
+    """Runs crawls as a node would. A run that does not raise is published."""
+
+    def __init__(self, shop: Shop, folder: Path) -> None:
+        self.folder, self.shop, self.cache, self.runs = folder, shop, MemoryCache(), 0
+        self.state: dict[str, Any] = {}
+        self.batches: list[Batch] = []
+        self.alerts: list[str] = []
+        self.warnings: list[str] = []
+
+    async def _raise_alert(self, text: str, *, critical: bool = False) -> None:
+        self.alerts.append(text)
+
+    async def crawl(self, mode: str = "incremental", *, interrupts: bool = False, **given: Any) -> list[Record]:
+        """`interrupts`: a new attempt begins after each batch."""
+        self.runs, self.batches, self.source = self.runs + 1, [], CrawlSource()
+        options = decode_options(CrawlOptions, {"urls": [self.shop.build_url()], **given})
+        context = make_context(options, roots=FolderRoots(self.folder), http=self.shop.api.pool.get_session)
+        await self.source.initialize(
+            replace(context, cache=self.cache, alert=self._raise_alert, warn=self.warnings.append)
+        )
+        request = CollectRequest(task="t", run=f"r{self.runs}", mode=mode, source_state=self.state)
+        for plan in await self.source.plan(request):
+            position, is_done = None, False
+            while not is_done:
+                batches: Any = self.source.collect(
+                    CollectContext(request=request, shard=plan, resume=position, batch_records=3)
+                )
+                async for batch in batches:
+                    assert batch.start == position != batch.end
+                    self.batches.append(batch)
+                    position = batch.end
+                    if interrupts:
+                        await batches.aclose()
+                        break
+                else:
+                    is_done = True
+        self.state = dict(self.source.source_state)
+        return self.records
+
+    @property
+    def records(self) -> list[Record]:
+        return [record for batch in self.batches for record in batch.records]
+
+    def list_products(self, *numbers: int) -> list[tuple[str, Decimal]]:
+        return sorted(
+            (each.name, each.price) for each in self.shop.products.values() if each.id in numbers or not numbers
+        )
+
+    def answer_path(self, path: str, **response: Any) -> None:
+        async def answer(request: web.Request) -> web.Response | None:
+            return web.Response(**response) if request.path_qs == path else None
+
+        self.shop.before_request = answer
+
+
+def list_prices(records: list[Record]) -> list[tuple[str, Decimal]]:
+    return sorted((record["name"], record["price"]) for record in records if record.get("_change") != "delete")
+
+
+def count_deleted(records: list[Record]) -> int:
+    return sum(record["_change"] == "delete" for record in records)
+
+
+@pytest.fixture
+async def crawler(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[Crawler]:
+    monkeypatch.setattr("plugins.web.crawl.RETRY_DELAY", 0)
+    async with serve_shop(21, page_size=4) as shop:
+        yield Crawler(shop, tmp_path)
+
+
+@each_way
+@pytest.mark.parametrize("interrupts", [False, True])
+async def test_each_product_comes_once_and_then_only_changes(crawler: Crawler, way: Any, *, interrupts: bool) -> None:
+    products, way = crawler.shop.products, {**way, "report_deleted": True, "interrupts": interrupts}
+    assert list_prices(await crawler.crawl(**way)) == crawler.list_products()
+    assert await crawler.crawl(**way) == []
+    for number in (2, 10, 21):
+        products[number].price += 1
+    products[22] = generate_product(22)
+    del products[1], products[3], products[4], products[6]  # the others move to earlier list pages
+    records = await crawler.crawl(**way)
+    assert list_prices(records) == crawler.list_products(2, 10, 21, 22)
+    assert sorted(record["_change"] for record in records) == ["delete"] * 4 + ["insert"] + ["update"] * 3
+    assert await crawler.crawl(**way) == []
+    assert crawler.alerts == crawler.warnings == []
+
+
+async def test_a_detail_page_adds_its_fields_and_is_requested_once(crawler: Crawler) -> None:
+    records = await crawler.crawl("full", **WAYS["details, all links"])
+    assert sorted(records, key=lambda record: record["sku"]) == [
+        {"url": crawler.shop.build_url(each.path)}
+        | {name: getattr(each, name) for name in ("name", "price", "sku", "description")}
+        for each in crawler.shop.products.values()
+    ]
+    assert len(set(crawler.shop.requested_paths)) == len(crawler.shop.requested_paths)
+
+
+async def test_items_without_a_key_are_told_apart_by_their_content(crawler: Crawler) -> None:
+    assert len(await crawler.crawl("full", interrupts=True, **LISTS)) == 23  # two are in two categories
+    crawler.state = {}
+    assert list_prices(await crawler.crawl(**LISTS)) == crawler.list_products()
+    del crawler.shop.products[1]
+    crawler.shop.products[5].price += 1
+    assert list_prices(await crawler.crawl(**LISTS)) == crawler.list_products(5)
+
+
+async def test_streams_have_their_own_records(crawler: Crawler) -> None:
+    streams = {"products": WAYS["pages"], "properties": {"store": ["/products/*"], "table": True}}
+    await crawler.crawl("full", follow=["/category/*"], streams=streams)
+    found = {
+        name: [each for batch in crawler.batches if batch.stream == name for each in batch.records] for name in streams
+    }
+    assert list_prices(found["products"]) == crawler.list_products()
+    assert sorted(record["Value"] for record in found["properties"]) == sorted(f"{n * 10} g" for n in range(1, 22))
+
+
+@pytest.mark.parametrize("mode", ["full", "incremental"])
+@pytest.mark.parametrize(
+    ("way", "old", "named"),
+    [
+        ("pages", 'class="price"', "'price'"),
+        ("lists", 'class="price"', "'price'"),
+        ("lists", 'class="product"', "items = '.product'"),
+        ("lists", 'class="next"', "no link that the task follows"),
+        ("details", 'class="sku"', "'sku'"),
+        ("details", "<p class=", "detail page"),
+        ("json-ld", "ld+json", "jsonld = 'Product'"),
+    ],
+)
+async def test_a_selector_that_breaks_changes_nothing(
+    crawler: Crawler, mode: str, way: str, old: str, named: str
+) -> None:
+    options = {**WAYS[way], "report_deleted": mode == "incremental"}
+    good = await crawler.crawl(mode, **options)
+    crawler.shop.rewrite = lambda text: text.replace(old, "<p id=" if old[0] == "<" else "new")
+    with pytest.raises(Permanent, match="collect state reset"):
+        await crawler.crawl(mode, interrupts=True, **options)
+    assert named in crawler.alerts[0]
+    assert [record for record in crawler.records if record not in good] == []
+    crawler.shop.rewrite = str
+    assert await crawler.crawl(mode, **options) == (good if mode == "full" else [])
+
+
+async def test_a_few_items_and_optional_fields_may_lose_their_values(crawler: Crawler) -> None:
+    options = {**WAYS["pages"], "fields": {"sku": ".sku", "price": {"css": ".price", "optional": True}}}
+    await crawler.crawl(**options)
+    crawler.shop.products[1].sku = ""
+    assert [record["sku"] for record in await crawler.crawl(interrupts=True, **options)] == [""]
+    crawler.shop.rewrite = lambda text: text.replace('class="price"', "")
+    assert [record["price"] for record in await crawler.crawl(**options)] == [None] * 21
+
+
+@pytest.mark.parametrize("path", ["/category/tea", "/category/tea?page=2", "/products/3"])
+@pytest.mark.parametrize("way", ["pages", "details", "a key of the detail page"])
+async def test_a_partial_crawl_deletes_nothing(crawler: Crawler, way: str, path: str) -> None:
+    options = {**WAYS[way], "report_deleted": True}
+    await crawler.crawl(**options)
+    crawler.answer_path(path, status=403)
+    with pytest.raises(CollectError, match="collect state reset"):
+        await crawler.crawl(**options)
+    assert crawler.records == []
+    for _ in range(2):
+        assert await crawler.crawl(max_lost_pages=30, **options) == []
+    crawler.shop.before_request = None
+    assert len(records := await crawler.crawl(**options)) <= 1
+    assert not count_deleted(records)
+    del crawler.shop.products[3]
+    assert count_deleted(await crawler.crawl(**options)) == 1
+
+
+async def test_a_crawl_that_reaches_max_pages_deletes_nothing(crawler: Crawler) -> None:
+    await crawler.crawl(report_deleted=True, **WAYS["lists"])
+    assert await crawler.crawl(report_deleted=True, max_pages=7, max_lost_pages=9, **WAYS["lists"]) == []
+    assert "not reported as deleted" in crawler.warnings[0]
+
+
+async def test_what_a_failed_run_has_sent_is_corrected(crawler: Crawler) -> None:
+    options, products = {**WAYS["lists"], "report_deleted": True}, crawler.shop.products
+    await crawler.crawl(**options)
+    products[1].price += 1
+    products[22] = generate_product(22)
+    crawler.answer_path("/category/cups?page=2", status=403)
+    with pytest.raises(Permanent):
+        await crawler.crawl(**options)
+    assert list_prices(crawler.records) == crawler.list_products(1, 22)
+    products[1].price -= 1
+    del products[22]
+    crawler.shop.before_request = None
+    records = await crawler.crawl(**options)
+    assert (list_prices(records), count_deleted(records)) == (crawler.list_products(1), 1)
+
+
+async def test_a_value_that_does_not_convert_is_a_dead_letter(crawler: Crawler) -> None:
+    options, price = {**WAYS["details"], "report_deleted": True}, f"${crawler.shop.products[10].price:,}"
+    await crawler.crawl(**options)
+    crawler.shop.rewrite = lambda text: text.replace(price, "on request")
+    assert await crawler.crawl(**options) == []
+    (letter,) = (letter for batch in crawler.batches for letter in batch.rejected)
+    assert (letter.code, letter.raw["sku"]) == ("type", "SKU-00010")
+    assert "price = 'on request' is not of type decimal" in letter.reason
+
+
+async def test_a_failed_download_is_tried_again_by_the_next_run(crawler: Crawler) -> None:
+    options: dict[str, Any] = {
+        "store": ["/products/*"],
+        "fields": {"manual": ".manual@href"},
+        "follow": ["/category/*"],
+    }
+    options |= {"download": {"fields": ["manual"], "path": "manuals"}}
+    crawler.answer_path("/manuals/2.pdf", status=404)
+    await crawler.crawl(**options)
+    crawler.shop.before_request = None
+    assert [bool(record["manual_path"]) for record in await crawler.crawl(**options)] == [True, True]
+
+
+async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
+    await crawler.crawl("full", **WAYS["details"] | {"fields": {"name": "h2", "cost": ".cost"}})
+    found = {each.name: bool(each.found) for each in crawler.source.list_selector_matches()}
+    assert [name for name in found if not found[name]] == ["cost"]
+    assert {"items", "detail.link", "detail.sku"} < found.keys()
+    assert crawler.warnings == ["no record has a value for cost; see `collect try`"]
