@@ -413,11 +413,11 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SelectorMatches(msgspec.Struct):
-    """What a selector has found. `name`: its field or option. It has found a value in `found` of `tried` places."""
+    """What a selector has found. `name`: its field or option. It has found a value in `hits` of `tried` places."""
 
     name: str
     selector: str
-    found: int = 0
+    hits: int = 0
     tried: int = 0
     example: str = ""
 

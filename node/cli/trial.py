@@ -167,12 +167,9 @@ def _format_value(value: Any) -> str:
 
 
 def _describe_selector(matches: "SelectorMatches") -> dict[str, str]:
-    found = (
-        f"{matches.found or 'nothing in'}{' of' if matches.found else ''} {matches.tried}"
-        if matches.tried
-        else "not tried"
-    )
-    return {"for": matches.name, "selector": matches.selector, "finds": found, "example": matches.example[:60]}
+    share = f"{matches.hits} of {matches.tried}" if matches.hits else f"nothing in {matches.tried}"
+    finds = share if matches.tried else "not tried"
+    return {"for": matches.name, "selector": matches.selector, "finds": finds, "example": matches.example[:60]}
 
 
 def _print_sample(result: "Sample") -> None:

@@ -104,7 +104,7 @@ async def read_sample(
     result.warnings += [
         f"{each.name}: the selector {each.selector!r} finds nothing"
         for each in result.selectors
-        if each.tried and not each.found
+        if each.tried and not each.hits
     ]
     result.note = result.note or _describe_unused_types(result, plugins.spec)
     return result
@@ -192,7 +192,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
     result.warnings = [*map(format_value, result.warnings[:MAX_FIELDS])]
     result.selectors = [
         SelectorMatches(
-            format_value(each.name), format_value(each.selector), each.found, each.tried, format_value(each.example)
+            format_value(each.name), format_value(each.selector), each.hits, each.tried, format_value(each.example)
         )
         for each in result.selectors[:MAX_FIELDS]
     ]

@@ -13,7 +13,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Record
 from plugins.web.options import CrawlOptions, is_url_pattern
-from plugins.web.selectors import AnySelector, Selector, expand_selector, is_xpath, split_attribute
+from plugins.web.selectors import AnySelector, FieldSelector, expand_selector, is_xpath, split_attribute
 from plugins.web.structured import extract_text, find_typed_objects, follow_path, parse_jsonld, read_table
 from plugins.web.urls import compile_path_patterns, resolve_links
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _NOT_IN_NAME = re.compile(r"^[^a-zA-Z_]|[^\w.-]", re.ASCII)
-_Fields = Mapping[str, list[Selector]]
+_Fields = Mapping[str, list[FieldSelector]]
 _split_attribute = functools.lru_cache(maxsize=1024)(split_attribute)
 
 
@@ -61,19 +61,21 @@ class Document:
             for name, parts in fields.items()
         }
 
-    def find_links(self, selector: Selector, node: "LexborNode", data: Record | None = None) -> list[str]:
+    def find_links(self, selector: FieldSelector, node: "LexborNode", data: Record | None = None) -> list[str]:
         values = self.find_values(selector, node, data, is_link=True)
         return resolve_links((value for value in values if isinstance(value, str)), self._base)
 
     def find_values(
-        self, selector: Selector, node: "LexborNode", data: Record | None, *, is_link: bool = False
+        self, selector: FieldSelector, node: "LexborNode", data: Record | None, *, is_link: bool = False
     ) -> Iterator[Any]:
         values: Iterator[Any]
         if selector.jsonld:
             values = iter(follow_path(self.jsonld[0] if data is None else [data], selector.jsonld))
         elif selector.xpath:
-            found = self._evaluate_xpath(node, selector.xpath)
-            values = (each if isinstance(each, str) else self._read_node(each, None, is_link=is_link) for each in found)
+            matches = self._evaluate_xpath(node, selector.xpath)
+            values = (
+                each if isinstance(each, str) else self._read_node(each, None, is_link=is_link) for each in matches
+            )
         elif selector.css:
             css, attribute = _split_attribute(selector.css)
             values = (self._read_node(each, attribute, is_link=is_link) for each in (node.css(css) if css else [node]))
@@ -103,13 +105,13 @@ class Document:
             raise _build_selector_error(xpath, error) from None
         if isinstance(result, bool | float):
             return [str(result).lower().removesuffix(".0")]
-        found = (
+        matches = (
             self._resolve_attribute(getattr(each, "attrname", None), " ".join(each.split()))
             if isinstance(each, str)
             else self._nodes.get(each)
             for each in (result if isinstance(result, list) else [result])
         )
-        return [each for each in found if each is not None and not (isinstance(each, str) and not each)]
+        return [each for each in matches if each is not None and not (isinstance(each, str) and not each)]
 
     def _copy_tree(self) -> None:
         from lxml import etree

@@ -51,7 +51,7 @@ class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         page: The URL at which it was found.
         digest: Of its record. Empty if the sink may have another version, or none.
-        found: The names of its fields that have a value, separated by tabs.
+        filled: The names of its fields that have a value, separated by tabs.
         link: The URL of its detail page.
         status: "held": the record waits in `held` for the end of the crawl. "rejected": it became a dead letter.
             "lost": the same, because its detail page could not be read. "missed": an earlier crawl has found it, and
@@ -61,7 +61,7 @@ class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     page: str
     digest: str = ""
-    found: str = ""
+    filled: str = ""
     link: str = ""
     status: Literal["", "held", "rejected", "lost", "missed", "deleted"] = ""
     held: Record | None = None

@@ -26,7 +26,7 @@ from plugins.web.extraction import Extractor, Item
 from plugins.web.frontier import Frontier, ItemState
 from plugins.web.options import choose_key, has_items, is_url_pattern
 from plugins.web.page import WebPage
-from plugins.web.selectors import FieldType, Selector, expand_selector
+from plugins.web.selectors import FieldConverter, FieldSelector, expand_selector
 
 MIN_LOST_VALUES = 5
 """A selector that still finds something, or that has always been rare, is broken only if it loses this many values."""
@@ -51,7 +51,7 @@ def list_present_items(items: ItemStates) -> list[ItemState]:
 
 def _count_values(items: Iterable[ItemState]) -> Counter[str]:
     counts = Counter[str]()
-    for names, count in Counter(state.found for state in items).items():
+    for names, count in Counter(state.filled for state in items).items():
         counts.update(dict.fromkeys(filter(None, names.split("\t")), count))
     return counts
 
@@ -70,7 +70,7 @@ class ItemRecorder:
         """The fields that no selector gives."""
         named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
         self._types = {
-            name: FieldType.parse(text, self._selectors.get(name, Selector())) for name, text in named.items()
+            name: FieldConverter.parse(text, self._selectors.get(name, FieldSelector())) for name, text in named.items()
         }
         self._needs_detail = not self._key or any(
             name in extractor.detail_fields or name not in {"url", *extractor.fields} for name in self._key
@@ -88,7 +88,9 @@ class ItemRecorder:
     def _build_schema(self) -> Schema:
         types = {name: kind.declared for name, kind in self._types.items()}
         if self._has_items:
-            texts = {name: FieldType(TEXT, each).declared for name, each in self._selectors.items() if not each.jsonld}
+            texts = {
+                name: FieldConverter(TEXT, each).declared for name, each in self._selectors.items() if not each.jsonld
+            }
             types = {"url": TEXT} | texts | types
         return Schema(tuple(Field(name, kind) for name, kind in types.items()))
 
@@ -113,8 +115,8 @@ class ItemRecorder:
         self, key: str | None, record: Record, page: str, item: Item, *, lost: bool
     ) -> Record | Rejected | None:
         """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
-        found = [name for name, value in record.items() if name not in self._implied and has_value(value)]
-        state = ItemState(page, self._digest_record(record), sys.intern("\t".join(found)), item.link or "")
+        filled = [name for name, value in record.items() if name not in self._implied and has_value(value)]
+        state = ItemState(page, self._digest_record(record), sys.intern("\t".join(filled)), item.link or "")
         try:
             if item.error:
                 raise ValueError(item.error)
@@ -125,17 +127,14 @@ class ItemRecorder:
             if (key := key or NO_KEY + hash_value([page, record])) in self._frontier.items:
                 return None
             self._frontier.set_item(key, replace(state, digest="", status="lost" if lost else "rejected"))
-            return Rejected(
-                record,
-                f"{record.get('url') or page}: {error}",
-                "item" if item.error else "type" if key[0] != NO_KEY else "key",
-            )
+            code = "key" if key.startswith(NO_KEY) else "type"
+            return Rejected(record, f"{record.get('url') or page}: {error}", "item" if item.error else code)
         old = self.before.get(key)
-        expected = self._usual if old is None or not old.found else set(old.found.split("\t"))
+        expected = self._usual if old is None or not old.filled else set(old.filled.split("\t"))
         if (
             expected
             and (old is None or old.digest != state.digest)
-            and expected.difference(found, self._optional, [""])
+            and expected.difference(filled, self._optional, [""])
         ):
             self._frontier.set_item(key, replace(state, status="held", held=record))
             return None
@@ -167,12 +166,15 @@ class ItemRecorder:
             return record
         if (old := self.before.get(key)) is not None and old.digest == state.digest:
             return None
-        self.sent[key] = record | {CHANGE: "update" if old else "insert"} if self._options.report_deleted else record
+        change = "update" if old else "insert"
+        self.sent[key] = record | {CHANGE: change} if self._options.report_deleted else record
         return self.sent[key]
 
     def _digest_record(self, record: Record) -> str:
         """Digest the content. An item that has only moved to another list page, or to another depth, is unchanged."""
-        moves = "depth" if not self._has_items else "" if self._options.detail or "url" in self._selectors else "url"
+        is_own_url = self._options.detail or "url" in self._selectors
+        place = "" if is_own_url else "url"
+        moves = place if self._has_items else "depth"
         content = {name: value for name, value in record.items() if name != moves}
         return hashlib.blake2b(_encode_sorted(content), digest_size=8).hexdigest()
 
@@ -207,13 +209,13 @@ class ItemRecorder:
         ]
         counts = _count_values(new)
         for name, had in _count_values(old).items():
-            found, expected = counts[name], had * len(new) / len(old)
-            if name in self._optional or (edited and (found or name not in self._selectors)) or 2 * found >= expected:
+            filled, expected = counts[name], had * len(new) / len(old)
+            if name in self._optional or (edited and (filled or name not in self._selectors)) or 2 * filled >= expected:
                 continue
-            if expected - found >= MIN_LOST_VALUES or (not found and name in self._usual):
+            if expected - filled >= MIN_LOST_VALUES or (not filled and name in self._usual):
                 selector = f" ({self._selectors[name]})" if name in self._selectors else ""
                 return (
-                    f"the selector of the field {name!r}{selector} finds {found or 'nothing'} in {len(new):,} items, "
+                    f"the selector of the field {name!r}{selector} finds {filled or 'nothing'} in {len(new):,} items, "
                     f"but had a value in {had:,} of {len(old):,} in the last crawl"
                 )
         return ""
@@ -277,5 +279,5 @@ class SelectorTally:
 def _count_match(matches: SelectorMatches, value: Any) -> None:
     matches.tried += 1
     if has_value(value):
-        matches.found += 1
+        matches.hits += 1
         matches.example = matches.example or (value if isinstance(value, str) else msgspec.json.encode(value).decode())

@@ -23,7 +23,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.web.selectors import AnySelector, Selector, check_selector, split_attribute
+from plugins.web.selectors import AnySelector, FieldSelector, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
 _Store = Annotated[
@@ -50,7 +50,7 @@ _Key = Annotated[
 
 
 class DetailOptions(PluginOptions, kw_only=True):
-    link: Annotated[str | Selector, about("The link from an item to its detail page.", "h2 a")] = "a"
+    link: Annotated[str | FieldSelector, about("The link from an item to its detail page.", "h2 a")] = "a"
     fields: _Fields = {}
     jsonld: _JsonLd = False
 
@@ -221,7 +221,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
             raise InvalidOption("render", "must begin with / or *", remedy='render = ["/products/*"]')
         for field, selector in (("wait_for", self.wait_for), ("login", self.login and self.login.logged_in)):
             if selector:
-                check_selector(field, Selector(css=f"{selector}@id"))
+                check_selector(field, FieldSelector(css=f"{selector}@id"))
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.report_deleted and usage.mode != "incremental":

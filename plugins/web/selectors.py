@@ -27,7 +27,7 @@ _GROUPED_NUMBERS = {
 """By decimal separator."""
 
 
-class Selector(PluginOptions, kw_only=True):
+class FieldSelector(PluginOptions, kw_only=True):
     """The long form of a selector."""
 
     css: Annotated[str, about("A CSS selector. `@name` at its end takes an attribute.", "img@src")] = ""
@@ -46,7 +46,7 @@ class Selector(PluginOptions, kw_only=True):
         return " ".join(filter(None, (self.css, self.xpath, self.jsonld, self.regex)))
 
 
-AnySelector = str | list[str] | Selector
+AnySelector = str | list[str] | FieldSelector
 """A text is CSS or XPath. A list takes all matches of each of its texts."""
 
 
@@ -54,13 +54,13 @@ def is_xpath(text: str) -> bool:
     return _XPATH.match(text) is not None
 
 
-def expand_selector(selector: AnySelector) -> list[Selector]:
+def expand_selector(selector: AnySelector) -> list[FieldSelector]:
     """Return the long form. Only a list of texts gives several, whose values are joined."""
-    if isinstance(selector, Selector):
+    if isinstance(selector, FieldSelector):
         return [selector]
     takes_all = isinstance(selector, list)
     return [
-        Selector(xpath=text, all=takes_all) if is_xpath(text) else Selector(css=text, all=takes_all)
+        FieldSelector(xpath=text, all=takes_all) if is_xpath(text) else FieldSelector(css=text, all=takes_all)
         for text in (selector if isinstance(selector, list) else [selector])
     ]
 
@@ -73,7 +73,7 @@ def split_attribute(css: str) -> tuple[str, str | None]:
 
 def check_selector(option: str, selector: AnySelector, name: str = "") -> None:
     """Raise InvalidOption if the selector cannot work. `name`: that of its field."""
-    for part in expand_selector(selector) or [Selector()]:
+    for part in expand_selector(selector) or [FieldSelector()]:
         if part.xpath:
             require_package(option, "lxml", "web")
         if fault := _find_fault(part):
@@ -81,7 +81,7 @@ def check_selector(option: str, selector: AnySelector, name: str = "") -> None:
             raise InvalidOption(option, f"{name}: {fault}" if name else fault, allowed=allowed)
 
 
-def _find_fault(selector: Selector) -> str:
+def _find_fault(selector: FieldSelector) -> str:
     """Find a fault. This runs in the node, so no selector is applied to more than an empty page."""
     if selector.css.count("(") > MAX_PARENTHESES:
         return f"the selector has more than {MAX_PARENTHESES} parentheses"
@@ -120,14 +120,14 @@ def _find_css_fault(text: str) -> str:
     return ""
 
 
-class FieldType(msgspec.Struct, frozen=True):
+class FieldConverter(msgspec.Struct, frozen=True):
     """Converts the texts of a field. `item`: the type of one value; the field is a list of them if `selector.all`."""
 
     item: Type
-    selector: Selector
+    selector: FieldSelector
 
     @classmethod
-    def parse(cls, text: str, selector: Selector) -> "FieldType":
+    def parse(cls, text: str, selector: FieldSelector) -> "FieldConverter":
         parsed = parse_type(text)
         return cls(parsed.children[0].type if parsed.kind == "list" and selector.all else parsed, selector)
 
@@ -150,7 +150,7 @@ class FieldType(msgspec.Struct, frozen=True):
                 value = msgspec.json.decode(value)
             elif self.selector.format:
                 moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
-                value = (moment.date() if kind == "date" else moment.time() if kind == "time" else moment).isoformat()
+                value = {"date": moment.date(), "time": moment.time()}.get(kind, moment).isoformat()
         converted = convert_value(value, self.item)
         return value if kind == "json" else converted
 

@@ -72,7 +72,9 @@ def follow_path(objects: list[Record], path: str) -> list[Any]:
 
 
 def _as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [] if value is None else [value]
+    if value is None:
+        return []
+    return value if isinstance(value, list) else [value]
 
 
 def read_table(table: "LexborNode") -> Iterator[tuple["LexborNode", Record]]:

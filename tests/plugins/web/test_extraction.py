@@ -13,7 +13,7 @@ from plugins.web.extraction import Extractor
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
 from plugins.web.page import extract_html_page
-from plugins.web.selectors import FieldType, Selector
+from plugins.web.selectors import FieldConverter, FieldSelector
 from tests.plugins.web.test_web import Site, site
 
 __all__ = ["site"]
@@ -55,18 +55,21 @@ def test_css_xpath_and_regex_can_be_mixed(items: str, selector: Any, values: lis
 def test_prices_are_exact(price: Decimal, form: str, is_german: bool) -> None:
     text = form.format(f"{price:,}".translate(str.maketrans(",.", ".,") if is_german else {}))
     assert (
-        FieldType.parse("decimal", Selector(decimal_separator="," if is_german else ".")).convert_field(text) == price
+        FieldConverter.parse("decimal", FieldSelector(decimal_separator="," if is_german else ".")).convert_field(text)
+        == price
     )
 
 
 @pytest.mark.parametrize("text", ["12,99", "1.299,00", "0,500", "3 for 2", "1 2", "10-20", "free", "$", "5 kg"])
 def test_a_number_is_never_guessed(text: str) -> None:
     with pytest.raises(ValueError, match="not a number"):
-        FieldType.parse("decimal", Selector()).convert_field(text)
+        FieldConverter.parse("decimal", FieldSelector()).convert_field(text)
 
 
 def test_a_date_has_a_format() -> None:
-    assert FieldType.parse("date", Selector(format="%d.%m.%Y")).convert_field("31.01.2024") == dt.date(2024, 1, 31)
+    assert FieldConverter.parse("date", FieldSelector(format="%d.%m.%Y")).convert_field("31.01.2024") == dt.date(
+        2024, 1, 31
+    )
 
 
 def test_jsonld_is_found_wherever_it_is() -> None:

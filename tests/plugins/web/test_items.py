@@ -252,7 +252,7 @@ async def test_a_failed_download_is_tried_again_by_the_next_run(crawler: Crawler
 
 async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
     await crawler.crawl("full", **WAYS["details"] | {"fields": {"name": "h2", "cost": ".cost"}})
-    found = {each.name: bool(each.found) for each in crawler.source.list_selector_matches()}
+    found = {each.name: bool(each.hits) for each in crawler.source.list_selector_matches()}
     assert [name for name in found if not found[name]] == ["cost"]
     assert {"items", "detail.link", "detail.sku"} < found.keys()
     assert crawler.warnings == ["no record has a value for cost; see `collect try`"]
