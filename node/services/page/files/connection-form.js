@@ -160,7 +160,7 @@ function drawServerFields(form, drawInput) {
 function drawAddressFields(form, drawInput, plugins) {
   const { example, isFile, store } = CONNECTION_KINDS[form.kind];
   const attributes = { required: true, placeholder: `e.g. ${example}`, 'data-pointer': '/url' };
-  if (isFile) return drawInput('url', 'File', attributes, 'Relative to the folder in which the node was started.');
+  if (isFile) return drawInput('url', 'File', attributes, 'Relative to the folder of the node.');
   if (form.kind === 'http') return [drawInput('url', 'Base URL', attributes), drawSignIn(form)];
   if (!store) return [drawInput('url', 'URL', attributes), h('div.fields', null, drawPassword(form, drawInput))];
   const { $defs } = plugins.find(({ name }) => name === 'csv').options;

@@ -1,6 +1,6 @@
 // The steps of the wizard that choose a source or a destination from a gallery, and connect to it.
 
-import { post } from './api.js';
+import { Problem, post } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, drawLogo, findKind, listEntries } from './catalog.js';
 import { openEditor } from './connection-dialogs.js';
 import {
@@ -130,6 +130,7 @@ function drawEndpointForm(wizard, role, check, changeButton) {
       plugins: wizard.plugins, taken: wizard.takenNames, onchange: wizard.invalidate,
     }),
     !(role === 'source' && hasTables(wizard.draft)) && h('div.options', null, drawOptions(wizard, role)),
+    usesNodeFolder(endpoint) && drawNodeFolder(),
   ].filter(Boolean));
   endpoint.redraw();
   const heading = h('div.title', null,
@@ -139,6 +140,22 @@ function drawEndpointForm(wizard, role, check, changeButton) {
   const drawRefusal = (problem) =>
     [drawConnectionProblem(problem, null, wizard.ownTenant), drawSkipTest(endpoint.form)];
   return wizard.drawForm([heading, fields], { label: 'Test and continue', check, drawRefusal });
+}
+
+function usesNodeFolder({ entry, connection, form }) {
+  return form ? CONNECTION_KINDS[form.kind].isFile : entry.isLocal && !connection;
+}
+
+/** Name the folder to which paths are relative. The plan of a task says where the node would write its files. */
+function drawNodeFolder() {
+  const note = h('p.quiet');
+  const probe = { source: { plugin: 'bench' }, sink: { plugin: 'jsonl', path: 'probe' } };
+  const show = ([{ sinks: [sink] }]) =>
+    note.append('The folder of this node is ', h('code', null, sink.replace(/^jsonl |\/probe$/g, '')), '.');
+  post('/v1/tasks/plan', probe).then(show, (error) => {
+    if (!(error instanceof Problem)) throw error;
+  });
+  return note;
 }
 
 /** Draw the choice between the saved connections, a new one, and none. */
@@ -214,7 +231,7 @@ function describeTable(noun) {
 }
 
 function describePath({ engine, plugin, info }, role, isConnected) {
-  const base = `Relative to ${isConnected ? 'the URL of the connection' : 'the folder in which the node was started'}.`;
+  const base = `Relative to ${isConnected ? 'the URL of the connection' : 'the folder of the node'}.`;
   if (engine) return { type: 'string', title: 'File', description: `${base} It is created if it is missing.` };
   if (role === 'sink') {
     return { type: 'string', title: 'Folder', description: `${base} \`{stream}\` stands for the name of each table.` };
