@@ -237,7 +237,7 @@ function describePath({ engine, plugin, info }, role, isConnected) {
     return { type: 'string', title: 'Folder', description: `${base} \`{stream}\` stands for the name of each table.` };
   }
   const isFolder = ['delta', 'iceberg'].includes(plugin);
-  const more = isFolder ? '' : ` Use \`*\` for several files.${isConnected ? '' : ' An `https://` address works too.'}`;
+  const more = isFolder ? '' : ` Use \`*\` for several files.${isConnected ? '' : ' A web address works too.'}`;
   return { ...info.options.properties.path, title: isFolder ? 'Folder' : 'Files', description: base + more };
 }
 
