@@ -70,7 +70,7 @@ class TaskService(Service):
             self.lists,
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
-            TaskTexts(),
+            TaskTexts(host.registry),
             TaskControls(replicas, self.submits, self.lists, releases),
             releases,
             TaskEdits(replicas, self.submits, host.registry),

@@ -10,7 +10,10 @@ from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
 from node.spec.connections import unbind_table
+from node.spec.plugins import KINDS
 from node.spec.toml import format_task_file
+from plugins.option_renames import to_current_spelling
+from plugins.registry import Registry
 
 
 class TaskText(msgspec.Struct, kw_only=True):
@@ -23,29 +26,34 @@ class TaskText(msgspec.Struct, kw_only=True):
 class TaskTexts:
     tag = "tasks"
 
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+
     @post("/v1/tasks/format", role="viewer", scope="shared", body=dict[str, Any], media=(JSON, TOML))
     async def format_task(self, request: web.Request) -> TaskText:
         """Convert a task, or a part of one, to both TOML and JSON. It is neither checked nor stored.
 
         The `spec` of a stored task is written as a user would write it: a single sink is a table, and a table with a
-        `connection` loses the address that the node has added.
+        `connection` loses the address that the node has added. Renamed options get their current names.
         """
         task = decode_task(request, await read_body(request))
         if not isinstance(task, dict):
             raise build_refusal(400, "malformed", "the body must be a table, such as a task")
         try:
-            task = {key: _simplify_part(key, value) for key, value in task.items() if value is not None}
+            task = {key: _simplify_part(key, part, self._registry) for key, part in task.items() if part is not None}
             return TaskText(toml=format_task_file(task), task=task)
         except (ValueError, RecursionError) as error:
             raise build_refusal(400, "malformed", f"the body cannot be written as TOML: {error}") from None
 
 
-def _simplify_part(key: str, value: Any) -> Any:
+def _simplify_part(key: str, value: Any, registry: Registry) -> Any:
     if key == "sink" and isinstance(value, list):
-        sinks = [_simplify_part(key, sink) for sink in value]
+        sinks = [_simplify_part(key, sink, registry) for sink in value]
         return sinks[0] if len(sinks) == 1 else sinks
     if key not in ("source", "sink") or not isinstance(value, dict):
         return value
     table = {option: given for option, given in value.items() if given is not None}
     table = unbind_table(table) if "connection_url" in table else table
+    if plugin := registry.find_plugin(KINDS[key], str(table.get("plugin"))):
+        table, _ = to_current_spelling(plugin.Options, table)
     return {option: table[option] for option in ("plugin", "connection") if option in table} | table
