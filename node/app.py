@@ -188,7 +188,7 @@ class NodeApp:
             policy_of=self.quotas.get_policy,
             workers=self.config.resources.workers,
             worker_memory=self.config.resources.worker_memory,
-            programs=list_programs(self.config),
+            programs=list_programs(self.config).rules,
             ask=self.driver.rpc.call_local,
         )
         await runner.start()

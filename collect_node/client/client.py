@@ -46,6 +46,7 @@ from collect_node.schema.cluster import (
     SettingValue,
 )
 from collect_node.schema.connections import ConnectionChange, ConnectionInfo, ConnectionSpec, ConnectionTest
+from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.diff import DiffResult
 from collect_node.schema.results import RunResult
 from collect_node.schema.tasks import (
@@ -869,6 +870,28 @@ class AsyncClient(Connection):
     async def rotate_key(self) -> JoinKey:
         """Replace the key of the mesh. Members stay, but old key files and join tokens stop working."""
         return await self.request("POST", "/v1/join-key/rotate", JoinKey, json={})
+
+    async def list_connectors(self) -> list[ConnectorStatus]:
+        """List the state of each connector and program on each live node."""
+        return await self._get(list[ConnectorStatus], "connectors")
+
+    async def get_connector(self, name: str) -> ConnectorDetails:
+        """Return the options and the streams of a connector."""
+        return await self._get(ConnectorDetails, "connectors", name)
+
+    async def install_connector(
+        self, name: str, packages: Iterable[str] = (), *, pins: Iterable[str] = ()
+    ) -> ConnectorRelease:
+        """Install a connector on all nodes that allow its packages. Give the client a `timeout` of several minutes.
+
+        It returns when the first node has installed it. `list_connectors` shows the progress of the others.
+        """
+        body = {"packages": _list_strings(packages), "pins": _list_strings(pins)}
+        return await self._change("PUT", ConnectorRelease, "connectors", name, json=body)
+
+    async def remove_connector(self, name: str) -> ConnectorRelease:
+        """Remove a connector from all nodes on which the mesh has installed it."""
+        return await self._change("DELETE", ConnectorRelease, "connectors", name)
 
     async def list_secrets(self) -> list[Secret]:
         """List the secrets of all live nodes, without their values."""

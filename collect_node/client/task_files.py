@@ -27,9 +27,35 @@ def load_tasks(task: TaskInput) -> list[dict[str, Any]]:
         except (OSError, UnicodeDecodeError) as error:
             raise InvalidInput(f"the task file {os.fspath(task)} cannot be read: {error}") from None
     try:
-        return [to_json_types(msgspec.to_builtins(task, builtin_types=[dt.datetime], enc_hook=convert_object))]
+        table = to_json_types(msgspec.to_builtins(task, builtin_types=[dt.datetime], enc_hook=convert_object))
     except ValueError as error:
         raise InvalidInput(str(error)) from None
+    return [_embed_manifest(table, Path())]
+
+
+def _embed_manifest(task: Any, folder: Path) -> Any:
+    """Put the Airbyte manifest and its components into the task, so that the nodes need no copy of the files.
+
+    A path is relative to `folder` or to the current folder. If the file is not there, the path stays for the node.
+    """
+    source = task.get("source") if isinstance(task, dict) else None
+    if not isinstance(source, dict) or source.get("plugin") != "airbyte":
+        return task
+    from collect_node.plugin.embedded import embed_file, is_embedded
+
+    for option in ("manifest", "components"):
+        path = source.get(option)
+        files = [base / path for base in (folder, Path())] if isinstance(path, str) and not is_embedded(path) else []
+        if (file := next(filter(os.path.isfile, files), None)) is None:
+            continue
+        try:
+            content = file.read_bytes()
+        except OSError as error:
+            raise InvalidInput(f"the {option} {file} cannot be read: {error.strerror}") from None
+        source[option] = embed_file(content)
+        if b"class_name" in content and (beside := file.with_name("components.py")).is_file():
+            source.setdefault("components", str(beside.absolute()))
+    return task
 
 
 def convert_object(value: object) -> object:
@@ -56,7 +82,7 @@ def parse_task_file(name: str, text: str) -> list[dict[str, Any]]:
         raise InvalidInput(f"{name}: YAML needs another package; use `pip install pyyaml`, or write TOML") from None
     if not tasks or not all(isinstance(task, dict) for task in tasks):
         raise InvalidInput(f"{name}: a task file is a table with a source and a sink, or a list of such tables")
-    return tasks
+    return [_embed_manifest(task, Path(name).parent) for task in tasks]
 
 
 def list_sink_tasks(table: dict[str, Any]) -> list[dict[str, Any]]:

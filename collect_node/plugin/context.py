@@ -161,10 +161,18 @@ NO_CACHE: Cache = _NoCache()
 
 
 class Program(msgspec.Struct, frozen=True):
-    """A program that `[exec]` allows. `folder`: where its command is looked up before PATH."""
+    """A program that `[exec]` allows. `folder`: where its command is looked up before PATH.
+
+    `allows_components`: an Airbyte manifest may bring Python code.
+    """
 
     command: tuple[str, ...]
     folder: str = ""
+    allows_components: bool = False
+
+
+async def _keep_secret(_path: Sequence[str | int], _value: str) -> bool:
+    return False
 
 
 class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +206,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         is_run_reading: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
             read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source
             that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
+        replace_secret: `await replace_secret(path, value)` stores a new value for the secret that the option at `path`
+            names, such as `("config", "refresh_token")`. Returns False if the option is not a secret. Raises OSError.
 
     """
 
@@ -229,3 +239,4 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     refresh_command: str = "collect run TASK --full-refresh"
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
+    replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret

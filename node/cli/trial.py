@@ -59,7 +59,7 @@ def try_task(
         raise UsageError(f"{file} holds {1 + len(more)} tasks; try one at a time")
     settings = load_node_config(config)
     connections = export_connections(spec)
-    tasks = _check_spec(label, spec, settings, connections)
+    tasks = check_local_task(label, spec, settings, connections)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
         print_warning(f"{label}: {hint}")
     result = asyncio.run(_run_trial(tasks[0], settings, connections, max(1, records), stream))
@@ -76,7 +76,10 @@ def try_task(
     return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
 
 
-def _check_spec(label: str, spec: dict[str, Any], config: "Config", connections: dict[str, str]) -> list["CheckedSpec"]:
+def check_local_task(
+    label: str, spec: dict[str, Any], config: "Config", connections: dict[str, str]
+) -> list["CheckedSpec"]:
+    from node.execution.programs import check_local_configs, list_programs
     from node.execution.secrets import Secrets
     from node.problems import build_validation_error
     from node.spec.check import SpecChecker
@@ -91,12 +94,13 @@ def _check_spec(label: str, spec: dict[str, Any], config: "Config", connections:
         connections=Secrets(None, connections).list_connections(),
         nodes=frozenset(),
         has_mesh=False,
-        programs=frozenset(config.exec.programs),
+        programs=list_programs(config).list_offers().union(config.exec.programs),
     )
     try:
         # Only a mesh can check these keys.
         wanted = {key: value for key, value in spec.items() if key not in ("placement", "on_partition")}
-        return SpecChecker(Registry.from_entry_points(), context).check_file(wanted)
+        tasks = SpecChecker(Registry.from_entry_points(), context).check_file(wanted)
+        return check_local_configs(tasks, list_programs(config))
     except InvalidSpec as error:
         raise build_refusal_error(label, build_validation_error(error.items).problem) from None
 

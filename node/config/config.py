@@ -339,10 +339,23 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The programs that tasks may run. A program has all rights of the node's user."""
 
+    packages: Annotated[
+        tuple[str, ...],
+        about(
+            "The Python packages that an admin of the mesh may install here with `collect connectors install`, such "
+            'as ["tap-github", "airbyte-cdk"]. A pattern such as "tap-*" trusts everyone who publishes such a name.'
+        ),
+        v.parse_package_patterns,
+    ] = ()
+    allow_components: Annotated[
+        bool,
+        about("Run the Python code (components.py) of Airbyte manifests. Every operator can then run any code here."),
+        v.parse_flag,
+    ] = False
     programs: Annotated[
         dict[str, tuple[str, ...]],
         about(
-            "`collect plugins install NAME` installs a Singer or Airbyte program, and prints its line.",
+            "Other programs, each with its command. Installed connectors need no line here.",
             {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
         ),
         v.parse_programs,

@@ -242,6 +242,13 @@ def parse_programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
     }
 
 
+def parse_package_patterns(raw: Any, base: Path) -> tuple[str, ...]:
+    patterns = parse_texts(raw, base)
+    if not all(re.fullmatch(r"[A-Za-z0-9._*?-]{1,100}", pattern) for pattern in patterns):
+        raise ValueError('a list of package names or patterns without versions, such as ["tap-github", "target-*"]')
+    return patterns
+
+
 def _is_valid_command(words: Any) -> bool:
     return isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
 

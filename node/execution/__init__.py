@@ -42,6 +42,7 @@ delivery never depends on them.
     roots            the folders in which plugins may read and write
     sandbox          what the plugins of an isolated tenant may reach
     programs         the programs that tasks may run
+    installer        installs connectors with pip
     secrets          looks up secret values and removes them from texts
 
 May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.problems` and `node.clock`.

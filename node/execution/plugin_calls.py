@@ -127,6 +127,14 @@ class RaiseAlert(Call[None], name="alert-raise"):
     critical: bool
 
 
+class ReplaceSecret(Call[None], name="secret-replace"):
+    """Store the value with which a connector has replaced a secret, on all nodes that have it. `task`: its id."""
+
+    name: str
+    value: str
+    task: str
+
+
 class CheckRunReading(Call[bool], name="run.reading"):
     """See `PluginContext.is_run_reading`. `task` and `run` are ids."""
 

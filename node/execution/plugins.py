@@ -1,5 +1,6 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
+import contextlib
 import functools
 import shlex
 import time
@@ -36,7 +37,14 @@ from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
 from node.execution.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
-from node.execution.plugin_calls import CheckRunReading, PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
+from node.execution.plugin_calls import (
+    CheckRunReading,
+    PluginSettings,
+    RaiseAlert,
+    ReplaceSecret,
+    StoreDeadLetters,
+    TenantCache,
+)
 from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.records import protect_verbatim_fields
 from node.execution.roots import FolderRoots
@@ -518,6 +526,21 @@ class JobPlugins:
         self.secret_values.add(value)
         return value
 
+    async def _replace_secret(self, table: Mapping[str, Any], path: Sequence[str | int], value: str) -> bool:
+        """See `PluginContext.replace_secret`."""
+        reference: Any = table
+        for key in path:
+            reference = reference[key]
+        if self.spec.isolated or not isinstance(reference, dict):
+            return False
+        self.secret_values.add(value)
+        if self._host.ask is not None:
+            with contextlib.suppress(Refused):
+                await self._host.ask(ReplaceSecret(reference["secret"], value, self.key.task))
+                return True
+        self._host.secrets.replace_value(reference["secret"], value)
+        return True
+
     def _build_context(
         self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget
     ) -> PluginContext:
@@ -550,6 +573,7 @@ class JobPlugins:
             report_schema_change=self.report_schema_change,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),
             warn=self.warn,
+            replace_secret=functools.partial(self._replace_secret, table),
             is_run_reading=functools.partial(_check_run_reading, host.ask, self.key)
             if host.ask is not None and self.key.kind in _PLANNED
             else None,

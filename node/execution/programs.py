@@ -1,29 +1,174 @@
-"""The programs that `[exec]` allows on this node, and where their environments are."""
+"""Decides which programs tasks may run on this node: those in `[exec.programs]`, and the installed connectors.
 
+`connectors/NAME` in the data directory is a link to a virtual environment. It is read at each lookup, so the node and
+its workers see an installation without a restart.
+"""
+
+import contextlib
+import fnmatch
+import functools
+import re
 import shutil
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
 
 from collect_node.plugin.context import Program
-from node.config.config import Config
+from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
+from node.spec.effective import COMPONENTS_SUFFIX
+from node.spec.problems import InvalidSpec
 from plugins.bridges.process import build_search_path
 
+if TYPE_CHECKING:
+    from node.config.config import Config
+    from node.spec.check import CheckedSpec
 
-def locate_environments(config: Config) -> Path:
-    """Return the folder in which `collect plugins install` creates the virtual environments."""
-    return config.node.data_dir / "connectors"
+RECORD_FILE = "connector.json"
+MAX_PACKAGES, MAX_PINS = 20, 500
+_NAME = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,98}[A-Za-z0-9])?"
+_VERSION = r"[0-9][A-Za-z0-9.!+*_-]{0,63}"
+_BOUND = rf"(?:[=!~<>]=|[<>]){_VERSION}"
+_REQUIREMENT = re.compile(rf"({_NAME})((?:\[{_NAME}(?:,{_NAME}){{0,9}}\])?(?:{_BOUND}(?:,{_BOUND}){{0,4}})?)")
+_PIN = re.compile(rf"{_NAME}=={_VERSION}")
+_ARCHIVE = re.compile(r"\.(whl|zip|tar|t[gblx]z|gz|bz2|xz|lz|lzma)(\[|$)", re.IGNORECASE)
 
 
-def list_programs(config: Config) -> dict[str, Program]:
-    return {
-        name: Program(command, str(locate_environments(config) / name / "bin"))
-        for name, command in config.exec.programs.items()
-    }
+class Installation(msgspec.Struct, frozen=True, kw_only=True):
+    """The `RECORD_FILE` of a complete environment. It never changes.
+
+    `from_mesh`: it needs `exec.packages`. Otherwise the node's user has installed it, and so allowed it.
+    """
+
+    release: ConnectorRelease
+    command: str
+    versions: str
+    details: ConnectorDetails
+    from_mesh: bool
+    allows_components: bool = False
 
 
-def find_executables(config: Config) -> dict[str, str]:
-    """Map the name of each allowed and installed program to its file."""
-    return {
-        name: file
-        for name, program in list_programs(config).items()
-        if (file := shutil.which(program.command[0], path=build_search_path(program)))
-    }
+def normalize_package(name: str) -> str:
+    """Return the name of a package as PEP 503 compares it."""
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def split_requirement(text: str) -> tuple[str, str]:
+    """Return the normalized name, and the extras and versions. Raises ValueError for a URL, a path or a pip option."""
+    if (match := _REQUIREMENT.fullmatch(text)) is None or _ARCHIVE.search(text):
+        raise ValueError(f"{text[:100]!r} is not a package name with an optional version, such as tap-github==1.2.0")
+    return normalize_package(match[1]), match[2]
+
+
+def check_release(release: ConnectorRelease) -> None:
+    """Raise ValueError unless the release consists of names and versions only."""
+    if not 0 < len(release.packages) <= MAX_PACKAGES or len(release.pins) > MAX_PINS:
+        raise ValueError(f"a connector has 1 to {MAX_PACKAGES} packages and at most {MAX_PINS} pins")
+    for text in (*release.packages, *release.pins):
+        split_requirement(text)
+    if loose := [pin for pin in release.pins if not _PIN.fullmatch(pin)]:
+        raise ValueError(f"the pin {loose[0]!r} is not of the form NAME==VERSION")
+
+
+class ProgramRules(msgspec.Struct, frozen=True):
+    """`[exec]` of node.toml, and the `folder` with the environments."""
+
+    folder: str = ""
+    commands: dict[str, tuple[str, ...]] = {}
+    packages: tuple[str, ...] = ()
+    allow_components: bool = False
+
+
+NO_PROGRAMS = ProgramRules()
+
+
+class Programs(Mapping[str, Program]):
+    """The allowed programs, by name."""
+
+    def __init__(self, rules: ProgramRules) -> None:
+        self.rules, self.folder = rules, Path(rules.folder)
+
+    def __getitem__(self, name: str) -> Program:
+        command, installed = self.rules.commands.get(name), self.find_installation(name)
+        if installed and installed.from_mesh and self.list_refused_packages(installed.release):
+            installed = None
+        if command is None:
+            if installed is None:
+                raise KeyError(name)
+            command = (str(self.folder / name / "bin" / installed.command),)
+        components = self.rules.allow_components or bool(installed and installed.allows_components)
+        return Program(command, str(self.folder / name / "bin"), components)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in dict.fromkeys([*self.rules.commands, *self.list_environments()]) if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def list_environments(self) -> list[str]:
+        with contextlib.suppress(OSError):
+            if self.rules.folder:
+                return sorted(link.name for link in self.folder.iterdir() if not link.name.startswith("."))
+        return []
+
+    def find_installation(self, name: str) -> Installation | None:
+        with contextlib.suppress(OSError, ValueError):
+            if self.rules.folder and "/" not in name:
+                return read_installation(self.folder / (self.folder / name).readlink())
+        return None
+
+    def list_refused_packages(self, release: ConnectorRelease) -> list[str]:
+        """List the packages of a checked release that `exec.packages` does not allow."""
+        patterns = list(map(normalize_package, self.rules.packages))
+        names = (split_requirement(package)[0] for package in release.packages)
+        return [name for name in names if not any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)]
+
+    def find_executables(self) -> dict[str, str]:
+        """Map the name of each allowed and installed program to its file."""
+        files = {}
+        for name in self:
+            program = self.get(name)
+            if program and (file := shutil.which(program.command[0], path=build_search_path(program))):
+                files[name] = file
+        return files
+
+    def describe_status(self, name: str, node: str) -> ConnectorStatus:
+        versions = installed.versions if (installed := self.find_installation(name)) else ""
+        if name in self.find_executables():
+            return ConnectorStatus(name=name, node=node, state="ready", versions=versions)
+        state: Literal["not installed", "not allowed"] = "not installed" if name in self else "not allowed"
+        return ConnectorStatus(name=name, node=node, state=state, versions=versions)
+
+    def list_offers(self) -> frozenset[str]:
+        """List the programs as `get_program_name` names them for the tasks that can run here."""
+        names = self.find_executables()
+        with_components = (name for name in names if (program := self.get(name)) and program.allows_components)
+        return frozenset([*names, *(name + COMPONENTS_SUFFIX for name in with_components)])
+
+
+@functools.lru_cache(maxsize=256)
+def read_installation(environment: Path) -> Installation:
+    """Raise OSError or ValueError if the environment is incomplete, or was made by an earlier version."""
+    try:
+        return msgspec.json.decode((environment / RECORD_FILE).read_bytes(), type=Installation)
+    except msgspec.MsgspecError as error:
+        raise ValueError(str(error)) from None
+
+
+def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list[CheckedSpec]":
+    """Check the `config` of connectors as a submit does, for a command without a mesh. Raises InvalidSpec."""
+    for task in tasks:
+        if b'"program"' in task.data:
+            from node.spec.connector_config import check_connector_config, list_connector_tables
+
+            for pointer, table in list_connector_tables(task.spec):
+                installed = programs.find_installation(table["program"])
+                if problems := check_connector_config(table, installed.details if installed else None, pointer):
+                    raise InvalidSpec(problems)
+    return tasks
+
+
+def list_programs(config: "Config") -> Programs:
+    folder, section = config.node.data_dir / "connectors", config.exec
+    return Programs(ProgramRules(str(folder), section.programs, section.packages, section.allow_components))

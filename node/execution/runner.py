@@ -18,7 +18,6 @@ from typing import NamedTuple
 import msgspec
 
 from collect_node.plugin import Retryable
-from collect_node.plugin.context import Program
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
@@ -27,6 +26,7 @@ from node.execution.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_repor
 from node.execution.loop import JobLoop, StopReason
 from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, decode_job_spec
+from node.execution.programs import NO_PROGRAMS, ProgramRules, Programs
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets
@@ -99,7 +99,7 @@ class Runner:
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,
-        programs: dict[str, Program] | None = None,
+        programs: ProgramRules = NO_PROGRAMS,
     ) -> None:
         self._on_report = on_report
         self._web = SessionPool(network)
@@ -125,7 +125,7 @@ class Runner:
             network=network,
             sandboxes=self._sandboxes,
             ask=ask,
-            programs=programs or {},
+            programs=Programs(programs),
             cadence=cadence or Cadence(),
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
@@ -137,7 +137,7 @@ class Runner:
             secrets=None if secrets.folder is None else str(secrets.folder),
             data_keys=secrets.cipher.keys,
             network=network.arguments,
-            programs=programs or {},
+            programs=programs,
             cadence=self._host.cadence,
         )
         owner = WorkerOwner(

@@ -7,9 +7,13 @@ encrypts what it writes there.
 A secret may be bound to hosts. They are listed in `COLLECT_SECRET_NAME__HOSTS`, or in the file `secrets/NAME.hosts`.
 
 A named connection is a secret with the name `NAME@TENANT`, to which no `{secret = ...}` can refer.
+
+A connector may replace the value of a secret. An environment variable cannot be changed, so the new value goes to a
+file in `connectors/.rotated`, encrypted with the value of the variable. It applies until the variable is changed.
 """
 
 import contextlib
+import hashlib
 import os
 import re
 import stat
@@ -30,6 +34,8 @@ from state.storage.durable import replace_file
 VARIABLE_PREFIX = "COLLECT_SECRET_"
 HOSTS_VARIABLE, HOSTS_FILE = "__HOSTS", ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
+UNSHARED_FOLDER = ".unshared"
+"""Has an empty file for each secret that `replace_value` has changed, until the other nodes have the value."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.hosts)")
 _STORED_NAME = re.compile(rf"{_NAME.pattern}|{NAME_PATTERN}@[a-z0-9-]{{1,63}}")
 
@@ -89,7 +95,26 @@ class Secrets:
         value = self._environment.get(VARIABLE_PREFIX + name)
         if value is None and self.folder is not None and _STORED_NAME.fullmatch(name):
             return _read_secret_file(self.folder / name, name, self.cipher)
+        if value and self.folder is not None and "@" not in name:
+            path, cipher = self._locate_rotated_value(name, value)
+            return _read_secret_file(path, name, cipher) or value
         return value
+
+    def _locate_rotated_value(self, name: str, original: str) -> tuple[Path, Cipher]:
+        assert self.folder is not None
+        digest = hashlib.blake2b(os.fsencode(f"{name}={original}")).digest()
+        return self.folder.parent / "connectors" / ".rotated" / digest[32:48].hex(), Cipher((digest[:32],))
+
+    def replace_value(self, name: str, value: str) -> None:
+        """Keep the value that a connector has rotated, on this host. The node shares it later. Raises OSError."""
+        assert self.folder is not None
+        if original := self._environment.get(VARIABLE_PREFIX + name):
+            path, cipher = self._locate_rotated_value(name, original)
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            replace_file(path, cipher.encrypt(value.encode()))
+        else:
+            self.put(name, value, self.read_hosts(name))
+            replace_file(self.folder / UNSHARED_FOLDER / name, b"")
 
     def read_connection(self, tenant: str, name: str) -> Connection:
         """Return a connection. Raises Retryable (code "secret") if this node does not have it."""

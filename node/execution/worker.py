@@ -27,6 +27,7 @@ from node.execution.job import JobRun, build_refusal_report
 from node.execution.loop import StopReason
 from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.programs import Programs
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, replace_surrogates
@@ -109,7 +110,7 @@ class NodeConnection(asyncio.Protocol):
             network=rules,
             cadence=setup.cadence,
             ask=self._calls.call_service,
-            programs=setup.programs,
+            programs=Programs(setup.programs),
             shared={},
         )
         self._bundles = BundleQueue(

@@ -15,12 +15,12 @@ from typing import Any, cast
 
 import msgspec
 
-from collect_node.plugin.context import Program
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress
 from node.execution.plugin_calls import PLUGIN_CALLS
 from node.execution.plugins import Cadence
+from node.execution.programs import NO_PROGRAMS, ProgramRules
 from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
@@ -39,7 +39,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     network: dict[str, Any]
     cadence: Cadence
     data_keys: tuple[bytes, ...] = ()
-    programs: dict[str, Program] = {}
+    programs: ProgramRules = NO_PROGRAMS
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):

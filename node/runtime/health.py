@@ -28,7 +28,7 @@ from node.config.config import Config
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
-from node.execution.programs import find_executables
+from node.execution.programs import list_programs
 from node.execution.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
 from node.execution.secrets import Secrets
 from node.files import FORMAT, DataDirectory
@@ -36,6 +36,7 @@ from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot
 from node.security.secret_catalog import SecretCatalog
+from node.spec.effective import COMPONENTS_SUFFIX
 from node.spec.model import SpecContext
 from plugins.registry import Registry
 from sharding.slots import get_region
@@ -155,6 +156,9 @@ class NodeHealth:
         self._core, self._driver, self._data, self._members = driver.core, driver, data, members
         self.secret_catalog = SecretCatalog()
         """The service `secrets` replaces it with the catalog that the members share."""
+        self.programs = list_programs(config)
+        self.outdated_programs: frozenset[str] = frozenset()
+        """The connectors of which this node does not have the versions that the mesh has pinned."""
         self.root_errors: dict[str, str] = {}
         self.roots = {
             name: (True, self._identify_shared_root(name))
@@ -204,14 +208,18 @@ class NodeHealth:
 
     # ---- what it reports
 
+    def list_programs(self) -> frozenset[str]:
+        """List the programs that this node offers to tasks."""
+        offers = self.programs.list_offers()
+        return frozenset(name for name in offers if name.removesuffix(COMPONENTS_SUFFIX) not in self.outdated_programs)
+
     def build_node_facts(self) -> messages.NodeFacts:
         """Return what peers need to know to lease to this node, and to show it."""
         node = self._config.node
         return messages.NodeFacts(
             name=node.name,
             roots=self.roots,
-            plugins=self._registry.list_versions()
-            | {PROGRAM_PREFIX + name: "" for name in find_executables(self._config)},
+            plugins=self._registry.list_versions() | {PROGRAM_PREFIX + name: "" for name in self.list_programs()},
             secrets=sorted(self._secrets.list_names()),
             labels=dict(node.labels),
             http=self._url,
@@ -240,7 +248,7 @@ class NodeHealth:
             connections=self.list_connections(),
             bindings=sorted({binding for facts in live_facts for binding in facts.bindings.items()}),
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
-            programs=frozenset(programs | find_executables(self._config).keys()),
+            programs=programs | self.list_programs(),
             regions=regions,
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},

@@ -7,6 +7,7 @@ from node.services.audit.service import AuditService
 from node.services.backup.service import BackupService
 from node.services.cache.service import CacheService
 from node.services.cluster.service import ClusterService
+from node.services.connectors import ConnectorService
 from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
 from node.services.events import EventService
@@ -38,6 +39,7 @@ SERVICES: tuple[type[Service], ...] = (
     TenantService,
     AuditService,
     SecretService,
+    ConnectorService,
     MirrorService,
     VerifyService,
     BackupService,

@@ -193,9 +193,14 @@ def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) ->
     return {name: value for name, value in options.items() if name not in plugin.operational_options}
 
 
+COMPONENTS_SUFFIX = " with components.py"
+
+
 def get_program_name(table: PluginTable) -> str | None:
-    """Return the program in `[exec]` that a source or a sink runs."""
-    return str(table.get("program")) if table.get("plugin") in ("airbyte", "exec", "singer") else None
+    """Return the program in `[exec]` that a source or a sink runs. With Python components, it counts as another."""
+    if table.get("plugin") not in ("airbyte", "exec", "singer"):
+        return None
+    return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 
 
 def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:

@@ -24,7 +24,7 @@ from node.spec.connections import (
     find_foreign_recipient,
     make_connection_key,
 )
-from node.spec.effective import get_program_name
+from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
 from node.spec.streams import knows_keys
@@ -256,16 +256,25 @@ class PluginChecker:
     def _check_program(self, name: str | None, pointer: str, problems: SpecProblems) -> None:
         if name is not None and self.context.tenant:
             problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="do without it")
-        elif name is not None and name not in self.context.programs:
+        elif name is None or name in self.context.programs:
+            return
+        elif (plain := name.removesuffix(COMPONENTS_SUFFIX)) in self.context.programs:
+            problems.add(
+                pointer.removesuffix("program") + "components",
+                "is Python code, which no node allows",
+                remedy="set allow_components = true in [exec] of node.toml; on a single node of your own, run "
+                f"`collect connectors install {plain} --allow-components`",
+            )
+        else:
             problems.add(
                 pointer,
                 "no live node allows and has this program"
                 if self.context.has_mesh
                 else "this program is not allowed on this host",
-                value=name,
-                allowed=sorted(self.context.programs),
-                remedy="add it to [exec.programs] in node.toml and restart the node; `collect plugins installed` shows "
-                "what is missing",
+                value=plain,
+                allowed=sorted(other for other in self.context.programs if not other.endswith(COMPONENTS_SUFFIX)),
+                remedy="install it with `collect connectors install NAME`, or add it to [exec.programs] in node.toml; "
+                "`collect connectors list` shows what is missing",
             )
 
     def _check_paths(

@@ -1,8 +1,9 @@
 """Bridges to other programs: Singer taps and targets, Airbyte sources, and programs that print or read JSON lines.
 
-A task only names a program. Its command is set in `[exec]` of node.toml, so no task can run a command of its own.
+A task only names a program. Its command comes from node.toml or from its installation, never from a task.
 
     process  runs a program, and ends it with its shard
+    rotation stores the credentials that a program replaces
     source   turns the records and states that a program prints into batches
     sink     hands the records of each commit to a program
     json_schema

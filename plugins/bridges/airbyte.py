@@ -7,6 +7,7 @@ are left out, or the next run would treat them as finished.
 from typing import Annotated, Any
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
+from collect_node.plugin.embedded import extract_file, is_embedded
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.process import Invocation, ProgramProcess
@@ -22,20 +23,37 @@ from plugins.bridges.source import (
 
 class AirbyteOptions(CatalogOptions, kw_only=True):
     manifest: Annotated[
-        str, about("The manifest, below a root. A standalone connector needs none.", "connectors/shop.yaml")
+        str,
+        about(
+            "The path of the manifest, relative to the task file, or its text. A standalone connector needs none.",
+            "shop/manifest.yaml",
+        ),
+    ] = ""
+    components: Annotated[
+        str,
+        about("The Python code of the manifest. By default the `components.py` next to it.", "shop/components.py"),
     ] = ""
 
     def __post_init__(self) -> None:
         if any(name.startswith("__injected") for name in self.config):
             raise InvalidOption("config", "must not inject a manifest or code", remedy="name a file in manifest")
+        for option, value in (("manifest", self.manifest), ("components", self.components)):
+            try:
+                extract_file(value)
+            except ValueError as error:
+                raise InvalidOption(option, str(error), remedy="submit the task with the path of the file") from None
+        if self.components and not self.manifest:
+            raise InvalidOption("components", "needs a manifest", remedy="name a file in manifest")
 
 
 class AirbyteSource(CatalogSource[AirbyteOptions]):
     """The streams of an Airbyte connector."""
 
+    operational_options = CatalogSource.operational_options | {"manifest", "components"}
+
     @staticmethod
     def list_paths(options: AirbyteOptions) -> tuple[str, ...]:
-        return (options.manifest,) if options.manifest else ()
+        return tuple(value for value in (options.manifest, options.components) if value and not is_embedded(value))
 
     def build_discovery_invocation(self) -> Invocation:
         return self._build_command("discover", {})
@@ -77,11 +95,20 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         """Build a call of the connector. `inputs`: flag -> the content of its file."""
         files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
         if self.options.manifest:
-            files["manifest-path.yaml"] = self._read_manifest()
-        return Invocation([command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files)
+            files["manifest-path.yaml"] = self._read_file(self.options.manifest)
+        program = self.context.programs.get(self.options.program)
+        runs_code = program is not None and program.allows_components
+        if self.options.components:
+            if program is not None and not runs_code:
+                raise Permanent("this node does not run components.py; see exec.allow_components", code="program")
+            files["components-path.py"] = self._read_file(self.options.components)
+        arguments = [command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))]
+        return Invocation(arguments, files, {"AIRBYTE_ENABLE_UNSAFE_CODE": "true"} if runs_code else {})
 
-    def _read_manifest(self) -> bytes:
-        tree, path = self.context.roots.open_tree(self.options.manifest)
+    def _read_file(self, value: str) -> bytes:
+        if is_embedded(value):
+            return extract_file(value)
+        tree, path = self.context.roots.open_tree(value)
         try:
             with tree.open(path) as file:
                 return file.read()

@@ -9,6 +9,7 @@ import collections
 import contextlib
 import os
 import re
+import signal
 import subprocess
 import tempfile
 import time
@@ -22,7 +23,9 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import AnySecret, about
+from plugins.bridges.rotation import ConfigWatcher
 
+CONFIG_FILE = "config.json"
 READ_BYTES = 1 << 20
 """Bytes per read. The program blocks once twice this amount is unread."""
 MAX_LINE_BYTES = 64 << 20
@@ -45,12 +48,15 @@ _COUNTER = re.compile(r'METRIC: .*"metric": ?"(record_count|http_request_count)"
 class ProgramOptions(PluginOptions, kw_only=True):
     """The options of all bridges."""
 
-    program: Annotated[str, about("Its name in `[exec.programs]` of node.toml.")]
+    program: Annotated[str, about("The name of an installed connector, or a name in `[exec.programs]`.")]
     config: Annotated[
         dict[str, AnySecret],
         about("The settings of the program.", {"user": "reader", "password": {"secret": "SHOP_DB"}}),
     ] = {}
     timeout: Annotated[float, about("End the program if it prints nothing for this many seconds.", 600, gt=0)] = 3600.0
+
+
+CheckConfig = Annotated[bool, about("Check `config` at submit against the options that the connector has.", False)]
 
 
 class Invocation(msgspec.Struct, frozen=True):
@@ -94,13 +100,33 @@ class ProgramProcess:
             started.append(self._process)
             assert guard.stdin is not None
             guard.stdin.write(b"%d\n" % self._process.pid)
-            self._output = _open_pipe_reader(self._process.stdout, stack)
+            self._output = self._open_output(folder, stack)
             if self._process.stderr is not None:
                 self._errors = asyncio.create_task(self._read_stderr(_open_pipe_reader(self._process.stderr, stack)))
                 stack.callback(self._errors.cancel)
             self._stack = stack.pop_all()
         self._count_event("starts")
         return self
+
+    def _open_output(self, folder: Path, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
+        if self._config is None:
+            return _open_pipe_reader(self._process.stdout, stack)
+        watcher = ConfigWatcher(self._context, folder / CONFIG_FILE, self._config)
+        stack.push_async_callback(watcher.close)
+        reader = _open_pipe_reader(self._process.stdout, stack, watcher.scan_output)
+        stack.callback(self._read_last_changes, watcher)
+        return reader
+
+    def _read_last_changes(self, watcher: ConfigWatcher) -> None:
+        """End the program, and look for new credentials in what it has left."""
+        assert self._process.stdout is not None
+        if self._process.poll() is None:
+            with contextlib.suppress(OSError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+        with contextlib.suppress(OSError, ValueError):  # the pipe is empty or closed
+            watcher.scan_output(os.read(self._process.stdout.fileno(), READ_BYTES) + b"\n")
+        watcher.scan_output(b"\n")
+        watcher.scan_file()
 
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
@@ -171,6 +197,7 @@ class ProgramProcess:
         program, invocation = _get_allowed_program(self._context), self._invocation
         for name, content in invocation.files.items():
             (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
+        self._config = (folder / CONFIG_FILE).read_bytes() if CONFIG_FILE in invocation.files else None
         paths = {name: str(folder / name) for name in invocation.files}
         variables = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.fullmatch(name)}
         variables |= {name: paths.get(value, value) for name, value in invocation.variables.items()}
@@ -187,7 +214,7 @@ class ProgramProcess:
         except OSError as error:
             raise Retryable(
                 f"{self.name} cannot start ({error.filename}: {error.strerror}); correct its command in "
-                f"[exec.programs], or run `collect plugins install {self.name}` on this node",
+                f"[exec.programs], or run `collect connectors install {self.name}`",
                 code="program",
             ) from None
 
@@ -245,7 +272,9 @@ def _get_allowed_program(context: PluginContext) -> Program:
         raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
     if name not in context.programs:
         raise Permanent(
-            f"the program {name!r} is not allowed here; add it to [exec.programs] in node.toml", code="program"
+            f"the program {name!r} is not allowed here; install it with `collect connectors install`, or add it to "
+            "[exec.programs] in node.toml",
+            code="program",
         )
     return context.programs[name]
 
@@ -270,10 +299,12 @@ async def _stop_processes(started: Sequence["subprocess.Popen[bytes]"]) -> None:
         await asyncio.sleep(0.005)
 
 
-def _open_pipe_reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
+def _open_pipe_reader(
+    pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack, on_data: Callable[[bytes], object] = len
+) -> asyncio.StreamReader:
     assert pipe is not None
     reader = asyncio.StreamReader(limit=READ_BYTES)
-    stack.callback(_Pipe(pipe, reader).close)
+    stack.callback(_Pipe(pipe, reader, on_data).close)
     return reader
 
 
@@ -284,8 +315,9 @@ class _Pipe(asyncio.ReadTransport):
     the descriptor twice, so it may close the file that another thread has just opened.
     """
 
-    def __init__(self, pipe: IO[bytes], reader: asyncio.StreamReader) -> None:
+    def __init__(self, pipe: IO[bytes], reader: asyncio.StreamReader, on_data: Callable[[bytes], object]) -> None:
         super().__init__()
+        self._on_data = on_data
         self._pipe, self._reader, self._loop = pipe, reader, asyncio.get_running_loop()
         os.set_blocking(pipe.fileno(), False)
         reader.set_transport(self)
@@ -307,6 +339,7 @@ class _Pipe(asyncio.ReadTransport):
     def _on_readable(self) -> None:
         with contextlib.suppress(BlockingIOError):
             if data := os.read(self._pipe.fileno(), 1 << 16):  # what a pipe holds
+                self._on_data(data)
                 self._reader.feed_data(data)
             else:
                 self.close()

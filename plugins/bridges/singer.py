@@ -10,7 +10,7 @@ from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordE
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import Type
 from plugins.bridges.json_schema import build_property, parse_json_schema
-from plugins.bridges.process import Invocation, ProgramProcess
+from plugins.bridges.process import CheckConfig, Invocation, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import (
     COMBINE_REMEDY,
@@ -190,6 +190,7 @@ class TargetOptions(ProgramSinkOptions, kw_only=True):
             "The JSON Schema of fields, in place of the one from the source.", {"price": {"type": ["number", "null"]}}
         ),
     ] = msgspec.field(default_factory=dict)
+    check_config: CheckConfig = True
 
 
 class TargetSink(ProgramSink[TargetOptions]):

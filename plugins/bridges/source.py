@@ -37,7 +37,8 @@ from collect_node.plugin import (
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.options import about
 from plugins import messages
-from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
+from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
+from plugins.bridges.rotation import REFRESH_TOKEN
 from plugins.http.body import decode_json
 
 MAX_STATE_BYTES = 256 << 10
@@ -147,7 +148,7 @@ class ProgramSource(Source[OptionsT]):
     effect = Effect.AT_LEAST_ONCE
     resumes_last_run = True
     deterministic = False
-    operational_options = frozenset({"timeout", "catalog_ttl"})
+    operational_options = frozenset({"timeout", "catalog_ttl", "check_config"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -221,6 +222,7 @@ class CatalogOptions(ProgramOptions, kw_only=True):
         float,
         about("Seconds to cache the catalog. Runs start sooner, but may miss new fields for that long.", 3600, ge=0),
     ] = 0.0
+    check_config: CheckConfig = True
 
 
 CatalogOptionsT = TypeVar("CatalogOptionsT", bound=CatalogOptions)
@@ -314,6 +316,8 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
 
     async def warm_up(self) -> None:
         """Discover the catalog. The run's second start of the program cannot happen early, because it reads records."""
+        if REFRESH_TOKEN.search(to_json(self.options.config).decode()):
+            return  # several nodes warm up at once, and the token may be valid only once
         if self.options.catalog_ttl:
             await self.load_catalog()
         else:

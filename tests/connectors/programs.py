@@ -1,4 +1,4 @@
-"""Install third-party programs with `collect plugins install`, once."""
+"""Install third-party programs with `collect connectors install`, once."""
 
 from pathlib import Path
 

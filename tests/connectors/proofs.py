@@ -267,7 +267,7 @@ async def test_the_documented_tasks_work(tmp_path: Path, mariadb: str, api: str)
     addresses = {
         '"db.example.org", port = 3306': f'"127.0.0.1", port = {mariadb.rpartition(":")[2]}',
         '"shop-': f'"{base.name}-',
-        "api_key =": f'url = "{api}", api_key =',
+        "config = { api_key =": f'check_config = false\nconfig = {{ url = "{api}", api_key =',
     }
     await run_tasks(mesh, WITH_CONNECTORS, addresses)
 

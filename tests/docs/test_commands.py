@@ -34,7 +34,7 @@ TESTED_ELSEWHERE = (REFERENCE, DEPLOY_README, *INSTALL_PAGES, DOCS / "copy.md")
 PAGES = [page for page in GUIDES if read_commands(page) and page not in TESTED_ELSEWHERE]
 FINAL_COMMANDS = ("collect-node(?! --verify)|collect (cluster drain|token re.*-node)", "collect-node --verify|cp -a")
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
-CONNECTORS = "collect plugins install .*--package"
+CONNECTORS = "collect connectors (install .*--package|show tap-mysql)"
 """`make connectors` runs these, with the real packages."""
 COPY = "collect copy"
 """These need database servers and no mesh. `collect copy` has tests of its own."""
@@ -81,7 +81,8 @@ LOCAL_REPLACEMENTS = {
     r":871\d": ":0",
     "mail.example.org": "127.0.0.1",
     "collect access login": "collect access login --port 0",
-    "plugins install ": "plugins install --python ./python ",
+    "connectors install ": "connectors install --python ./python ",
+    "connectors remove ": "connectors remove --local ",
     r"(bench \w+ --\w+) \d+": r"\1 20",
     "^curl": "curl --fail",
 }

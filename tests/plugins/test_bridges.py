@@ -191,7 +191,7 @@ def has_ended(process: psutil.Process) -> bool:
 async def test_what_cannot_run_names_the_remedy(bridge: Bridge) -> None:
     with pytest.raises(Retryable, match="raise timeout"):
         await read_batches(await bridge.make_plugin(ExecSource, "sleep 600", timeout=0.05))
-    with pytest.raises(Retryable, match="collect plugins install gone"):
+    with pytest.raises(Retryable, match="collect connectors install gone"):
         await read_batches(await bridge.make_plugin(ExecSource, program="gone"))
     with pytest.raises(Permanent, match=r"add it to \[exec.programs\]"):
         await read_batches(await bridge.make_plugin(ExecSource, program="sh"))
@@ -388,3 +388,32 @@ async def test_streams_that_share_a_state_are_not_run_apart(bridge: Bridge) -> N
             await source.list_streams()
     with pytest.raises(Permanent, match="one state for all streams"):
         await read_batches(await bridge.make_plugin(AirbyteSource, config=configure()), stream="a")
+
+
+@pytest.mark.parametrize("ending", ["exit 1", "exec yes '{}'"])
+async def test_a_rotated_token_is_stored_however_the_program_ends(bridge: Bridge, ending: str) -> None:
+    stored, alerts = [], []
+
+    async def replace_secret(path: Any, value: str) -> bool:
+        stored.append((path, value))
+        return bool(path[1] == "login")
+
+    async def raise_alert(text: str, **_: Any) -> None:
+        alerts.append(text)
+
+    bridge.context = msgspec.structs.replace(bridge.context, replace_secret=replace_secret, alert=raise_alert)
+    config = {"login": {"refresh_token": "new"}, "refresh_token": "plain"}
+    control = {"type": "CONTROL", "control": {"type": "CONNECTOR_CONFIG", "connectorConfig": {"config": config}}}
+    old = {"login": {"refresh_token": "old"}, "refresh_token": "old"}
+    source = await bridge.make_plugin(ExecSource, f"echo '{json.dumps(control)}'; {ending}", config=old)
+    async with contextlib.aclosing(source.collect(shard())) as batches:
+        await anext(batches)
+    assert stored == [(("config", "login", "refresh_token"), "new"), (("config", "refresh_token"), "plain")]
+    assert source.options.config == config
+    assert ["config.refresh_token, and the new value is not stored" in text for text in alerts] == [True]
+
+
+async def test_components_run_only_if_the_node_allows_them(bridge: Bridge) -> None:
+    source = await bridge.make_plugin(AirbyteSource, manifest="streams: []\n", components="import os\n")
+    with pytest.raises(Permanent, match="allow_components"):
+        await read_batches(source)

@@ -22,7 +22,7 @@ from node.cli.local_connections import export_connections
 from node.cli.session import load_node_config
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.core.scheduling.eligibility import find_secret_names
-from node.execution.programs import find_executables
+from node.execution.programs import check_local_configs, list_programs
 from node.execution.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
 from node.spec import addresses
 from node.spec.check import CheckedSpec, SpecChecker
@@ -226,10 +226,10 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
         secrets=find_secret_names([table]),
         connections=Secrets(None).list_connections(),
         nodes=frozenset(),
-        programs=frozenset(find_executables(config)),
+        programs=list_programs(config).list_offers(),
     )
     try:
-        return SpecChecker(registry, context).check_file(table)
+        return check_local_configs(SpecChecker(registry, context).check_file(table), list_programs(config))
     except InvalidSpec as error:
         raise UsageError(format_problems(error.items, draft.file)) from None
 
@@ -303,7 +303,7 @@ def configure_node(job: CopyJob) -> Config:
     """Return the configuration of the job's node. Installed connectors stay where `node.toml` has them."""
     data, connectors = job.folder / "node", job.config.node.data_dir / "connectors"
     data.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if job.config.exec.programs and not (data / "connectors").is_symlink():
+    if connectors.is_dir() and not (data / "connectors").is_symlink():
         (data / "connectors").symlink_to(connectors)
     return replace(job.config, node=replace(job.config.node, data_dir=data))
 

@@ -23,6 +23,8 @@ from collect_node.schema.connections import ALL_NODES, ConnectionInfo
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
+from node.execution.plugin_calls import ReplaceSecret
+from node.execution.secrets import UNSHARED_FOLDER
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion
@@ -71,6 +73,13 @@ class FetchSecret(Call[SecretValue | None], name="secret-fetch"):
     """A node that has missed a version -> a node that has the secret. The answer is None if it has another version."""
 
     version: SecretVersion
+
+
+class ReplaceVariable(Call[bool], name="secret-replace-variable"):
+    """Any node -> all nodes: if the environment sets this secret, use the value that a connector has rotated."""
+
+    name: str
+    value: str
 
 
 class _Receipt(msgspec.Struct, frozen=True, array_like=True):
@@ -152,6 +161,45 @@ class SecretDistribution:
         except (NoAnswer, Refused) as error:
             change.failed[label] = str(error)
 
+    @handles
+    async def _replace_secret(self, call: ReplaceSecret) -> None:
+        """Store a rotated value. If this is refused, the job keeps the value on this host."""
+        host, name = self._host, call.name
+        if host.secrets.find_env_variable(name) is not None:
+            outcomes = await host.collect_outcomes(ReplaceVariable(name, call.value), within=TIMEOUT)
+            stored = [node for node, outcome in outcomes if outcome is True]
+        else:
+            limit = self.get_limit(name)
+            if self.catalog.get(name.encode()) is None:  # the operator has put its file on some nodes
+                holders = (facts.name for facts in host.node_facts.values() if name in facts.secrets)
+                limit = tuple(sorted({host.config.node.name, *holders}))
+            hosts = host.secrets.read_hosts(name)
+            stored = (
+                await self.publish_change(name, SecretValue(call.value, None if hosts is None else list(hosts)), limit)
+            ).nodes
+        if host.config.node.name not in stored:
+            raise build_refusal(507, "not-durable", f"the secret {name} was not stored")
+        log.info("a connector has replaced a secret", secret=name, task=call.task, nodes=stored)
+
+    @handles
+    async def _replace_variable(self, call: ReplaceVariable) -> bool:
+        if self._host.secrets.find_env_variable(call.name) is None:
+            return False
+        try:
+            self._host.secrets.replace_value(call.name, call.value)
+        except OSError as error:
+            raise build_refusal(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
+        return True
+
+    async def _share_replaced_values(self) -> None:
+        """Pass on the values that a connector has rotated on this host without the node, as in `collect try`."""
+        for marker in (self._folder / UNSHARED_FOLDER).glob("[!.]*"):
+            with contextlib.suppress(Refused, Retryable, OSError):
+                known = self.catalog.get(marker.name.encode())
+                if known is not None and known.at_ms < marker.stat().st_mtime * 1000:
+                    await self._replace_secret(ReplaceSecret(marker.name, self._host.secrets.get(marker.name), ""))
+                marker.unlink()
+
     # ---- applying a change
 
     @handles
@@ -212,6 +260,7 @@ class SecretDistribution:
         unshared: list[SecretVersion] = []
         retry_at: dict[str, float] = {}
         while True:
+            await self._share_replaced_values()
             for version in self.catalog.list_versions():
                 if self._is_applied(version) or read_boottime() < retry_at.get(version.name, 0):
                     continue

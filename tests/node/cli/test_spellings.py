@@ -28,7 +28,7 @@ def test_help_lists_every_top_level_command_and_the_first_group_fits_one_screen(
     lines = capsys.readouterr().out.splitlines()
     listed = [line.split()[0] for line in lines if line.startswith("  ") and line[2] != " "]
     assert sorted(listed) == sorted(name for name in NAMES if " " not in name)
-    assert len(listed) <= 26
+    assert len(listed) <= 27
     assert max(map(len, lines)) < 80
     assert lines.index(f"{list(OVERVIEW)[1]}:") <= 24
 
@@ -43,7 +43,7 @@ def test_a_mistyped_command_gets_a_suggestion(typed: str, meant: str, capsys: Ca
 
 
 def test_docs_and_messages_use_the_current_spellings() -> None:
-    assert update_spellings("`collect connectors list`, `collect\n  wait x`") == (
-        "`collect plugins installed`, `collect\n  task wait x`"
+    assert update_spellings("`collect verify`, `collect\n  wait x`") == (
+        "`collect cluster verify`, `collect\n  task wait x`"
     )
     assert not list_outdated_files(), "run `python -m tests.spellings`"
