@@ -110,8 +110,7 @@ class Secrets:
         assert self.folder is not None
         if original := self._environment.get(VARIABLE_PREFIX + name):
             path, cipher = self._locate_rotated_value(name, original)
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            replace_file(path, cipher.encrypt(value.encode()))
+            replace_file(path.resolve(), cipher.encrypt(value.encode()))
         else:
             self.put(name, value, self.read_hosts(name))
             replace_file(self.folder / UNSHARED_FOLDER / name, b"")

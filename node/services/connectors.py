@@ -141,7 +141,7 @@ class ConnectorService(Service):
             raise build_not_found(f"no live node has the connector {name!r}; `collect connectors list` names them")
         return details
 
-    @put("/v1/connectors/{name}", role="admin", problems=(409, 503))
+    @put("/v1/connectors/{name}", role="admin", problems=(409, 412, 503))
     async def install_connector(
         self, name: ConnectorName, body: ConnectorBody, caller: Caller, request: web.Request
     ) -> ConnectorRelease:
@@ -165,7 +165,7 @@ class ConnectorService(Service):
         await self._collect_statuses(retry=name)
         return release
 
-    @delete("/v1/connectors/{name}", role="admin", problems=(404, 503))
+    @delete("/v1/connectors/{name}", role="admin", problems=(404, 412, 422, 503))
     async def remove_connector(self, name: ConnectorName, caller: Caller, request: web.Request) -> ConnectorRelease:
         """Remove a connector from all nodes on which the mesh has installed it. Its tasks then wait."""
         if (release := self._releases.get(name)) is None:

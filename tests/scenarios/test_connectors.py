@@ -59,7 +59,7 @@ def place_node(name: str) -> NodeSetup:
 
 
 async def run_collect(folder: Path, *words: str) -> tuple[int, str]:
-    command = [Path(sys.executable).with_name("collect"), *words]
+    command = [str(Path(sys.executable).with_name("collect")), *words]
     done = await asyncio.to_thread(subprocess.run, command, cwd=folder, capture_output=True, text=True, check=False)
     return done.returncode, done.stdout + done.stderr
 
@@ -109,7 +109,7 @@ async def test_a_tap_installed_through_one_node_runs_on_a_node_that_joins_later(
         pinned = build_wheel(index, "shop-library", "1.0")
         build_wheel(index, "shop-library", "2.0")
         pinned.unlink()
-        await (c := mesh.add("c")).start("--join", mesh.token)
+        await mesh.add("c").start("--join", mesh.token)
         await wait_for_state(client, "c", "failed")
         assert (
             "connector tap-shop is not installed on c" in (await run_collect(mesh.root, "cluster", "--url", a.url))[1]

@@ -303,7 +303,7 @@ def configure_node(job: CopyJob) -> Config:
     """Return the configuration of the job's node. Installed connectors stay where `node.toml` has them."""
     data, connectors = job.folder / "node", job.config.node.data_dir / "connectors"
     data.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if connectors.is_dir() and not (data / "connectors").is_symlink():
+    if (job.config.exec.programs or connectors.is_dir()) and not (data / "connectors").is_symlink():
         (data / "connectors").symlink_to(connectors)
     return replace(job.config, node=replace(job.config.node, data_dir=data))
 
