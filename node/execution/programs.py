@@ -33,6 +33,10 @@ _BOUND = rf"(?:[=!~<>]=|[<>]){_VERSION}"
 _REQUIREMENT = re.compile(rf"({_NAME})((?:\[{_NAME}(?:,{_NAME}){{0,9}}\])?(?:{_BOUND}(?:,{_BOUND}){{0,4}})?)")
 _PIN = re.compile(rf"{_NAME}=={_VERSION}")
 _ARCHIVE = re.compile(r"\.(whl|zip|tar|t[gblx]z|gz|bz2|xz|lz|lzma)(\[|$)", re.IGNORECASE)
+REQUIREMENT_SCHEMA, PIN_SCHEMA = (
+    {"pattern": rf"^(?!.*{_ARCHIVE.pattern}){form.pattern}$"} for form in (_REQUIREMENT, _PIN)
+)
+"""Describe in OpenAPI what `check_release` accepts."""
 
 
 class Installation(msgspec.Struct, frozen=True, kw_only=True):

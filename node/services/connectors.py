@@ -27,7 +27,7 @@ from node.config.setting import Setting
 from node.config.values import PROGRAM
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
 from node.execution.installer import INSTALL_TIMEOUT, Installer, InstallError
-from node.execution.programs import check_release, read_installation
+from node.execution.programs import PIN_SCHEMA, REQUIREMENT_SCHEMA, check_release, read_installation
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
@@ -56,8 +56,8 @@ log = get_logger(__name__)
 class ConnectorBody(RequestBody):
     """`packages`: names with optional versions; by default the connector's name. `pins`: by default the newest."""
 
-    packages: list[str] = []
-    pins: list[str] = []
+    packages: list[Annotated[str, Meta(extra_json_schema=REQUIREMENT_SCHEMA)]] = []
+    pins: list[Annotated[str, Meta(extra_json_schema=PIN_SCHEMA)]] = []
 
 
 class ListRefusedPackages(Call[list[str]], name="connector-refused"):
