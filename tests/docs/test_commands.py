@@ -34,7 +34,7 @@ TESTED_ELSEWHERE = (REFERENCE, DEPLOY_README, *INSTALL_PAGES, DOCS / "copy.md")
 PAGES = [page for page in GUIDES if read_commands(page) and page not in TESTED_ELSEWHERE]
 FINAL_COMMANDS = ("collect-node(?! --verify)|collect (cluster drain|token re.*-node)", "collect-node --verify|cp -a")
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
-CONNECTORS = "collect connectors (install .*--package|show tap-mysql)"
+CONNECTORS = "collect (connectors (install .*--package|show tap-mysql)|submit tap.toml)"
 """`make connectors` runs these, with the real packages."""
 COPY = "collect copy"
 """These need database servers and no mesh. `collect copy` has tests of its own."""
