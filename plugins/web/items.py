@@ -8,6 +8,7 @@ lacks a value which it is expected to have is held back. At the end of the crawl
 and only then are the held ones released.
 """
 
+import functools
 import hashlib
 import sys
 from collections import Counter
@@ -38,6 +39,9 @@ _encode_sorted = msgspec.json.Encoder(order="sorted").encode
 
 def hash_value(value: object) -> str:
     return hashlib.blake2b(msgspec.json.encode(value), digest_size=8).hexdigest()
+
+
+_hash_url = functools.lru_cache(maxsize=16)(hash_value)
 
 
 def has_value(value: Any) -> bool:
@@ -97,7 +101,7 @@ class ItemRecorder:
     def identify_item(self, record: Record, repeats: Counter[str]) -> str | None:
         """Return the key of an item; None if it has none. `repeats`: counts equal items of a page that has no keys."""
         if not self._key:
-            digest = self._digest_record(record) + ("" if self.is_incremental else hash_value(record["url"]))
+            digest = self._digest_record(record) + ("" if self.is_incremental else _hash_url(str(record["url"])))
             repeats[digest] += 1
             return f"{digest} {repeats[digest]}"
         try:
@@ -116,7 +120,8 @@ class ItemRecorder:
     ) -> Record | Rejected | None:
         """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
         filled = [name for name, value in record.items() if name not in self._implied and has_value(value)]
-        state = ItemState(page, self._digest_record(record), sys.intern("\t".join(filled)), item.link or "")
+        digest = self._digest_record(record) if self._key or key is None else key[:16]
+        state = ItemState(page, digest, sys.intern("\t".join(filled)), item.link or "")
         try:
             if item.error:
                 raise ValueError(item.error)
@@ -179,7 +184,11 @@ class ItemRecorder:
         return hashlib.blake2b(_encode_sorted(content), digest_size=8).hexdigest()
 
     def _convert_record(self, record: Record) -> Record:
-        return record | {name: self._convert_field(name, record[name]) for name in self._types if name in record}
+        converted = record.copy()
+        for name in self._types:
+            if name in record:
+                converted[name] = self._convert_field(name, record[name])
+        return converted
 
     def _convert_field(self, name: str, value: Any) -> Any:
         if value is None or (kind := self._types.get(name)) is None:

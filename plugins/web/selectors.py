@@ -150,16 +150,17 @@ class FieldConverter(msgspec.Struct, frozen=True):
                 value = msgspec.json.decode(value)
             elif self.selector.format:
                 moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
-                value = {"date": moment.date(), "time": moment.time()}.get(kind, moment).isoformat()
+                value = {"date": str(moment.date()), "time": str(moment.time())}.get(kind, moment.isoformat())
         converted = convert_value(value, self.item)
         return value if kind == "json" else converted
 
 
 def _normalize_number(text: str, separator: str) -> str:
     """Remove a currency and the separators of thousands. Any other text stays, so that the conversion fails."""
-    if not text.replace(".", "").isdigit():
-        text = "".join(char for char in _CURRENCY_CODE.sub("", text) if unicodedata.category(char) != "Sc")
-        text = text.strip().replace("\N{MINUS SIGN}", "-")
+    if separator == "." and text.replace(".", "").isdigit():
+        return text
+    text = "".join(char for char in _CURRENCY_CODE.sub("", text) if unicodedata.category(char) != "Sc")
+    text = text.strip().replace("\N{MINUS SIGN}", "-")
     if _GROUPED_NUMBERS[separator].fullmatch(text):
         return re.sub(rf"[^\d+{separator}-]", "", text).replace(",", ".")
     if separator == "," or "," in text:

@@ -18,7 +18,7 @@ import uvloop
 from tests.connectors.programs import ensure_installed
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
-PAGES = 5_000
+PAGES = 10_000
 """Of each site."""
 ITEMS = 5
 """Of each page."""

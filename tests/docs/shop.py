@@ -39,7 +39,8 @@ PAGES = {
         "text/html",
         '<li class="product"><h2><a href="/products/tea">Tea</a></h2><p class="price">9.50</li><table><tr><td>Tea',
     ),
-    "/products/tea": ("text/html", '<h1>Tea</h1><p class="price">9.50</p><p class="sku">T-1</p>'),
+    "/products/tea": ("text/html", '<h1>Tea</h1><p class="price">9.50</p><p class="sku">T-1</p><p class="stock">3</p>'),
+    "/login": ("text/html", '<form method="post"><input name="user"><input type="password" name="password"></form>'),
     "/robots.txt": ("text/plain", ""),
     "/feed.xml": ("text/xml", '<rss version="2.0"><channel><item><guid>1</guid></item></channel></rss>'),
 }
@@ -60,6 +61,8 @@ def write_files(root: Path) -> None:
 
 
 async def handle_site_request(request: web.Request) -> web.Response:
+    if (request.method, request.path) == ("POST", "/login"):
+        return web.Response(status=303, headers={"Location": "/", "Set-Cookie": "session=guest"})
     if request.path in PAGES:
         kind, text = PAGES[request.path]
         return web.Response(text=text, content_type=kind)

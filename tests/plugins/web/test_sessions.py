@@ -96,7 +96,7 @@ async def test_session_ids_do_not_multiply_pages(shop: Shop, suffix: str) -> Non
     )
     crawl = await Crawl(shop).run(ignore_parameters=["vis*"], max_pages=200)
     crawl.assert_complete()
-    assert bool(crawl.warnings) == ("sid={}" in suffix or "session_id" in suffix)
+    assert any("parameter" in text for text in crawl.warnings) == ("sid={}" in suffix or "session_id" in suffix)
 
 
 @pytest.mark.parametrize(
