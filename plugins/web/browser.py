@@ -7,13 +7,17 @@ handed over, such as a WebSocket, fails. Images, fonts and media are not loaded.
 
 import asyncio
 import contextlib
+import copy
+import json
 import os
+import re
 import shutil
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from multidict import CIMultiDict
+from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.masking import mask_text
@@ -21,7 +25,8 @@ from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.urls import get_origin, get_site, is_login_url, normalize_url
 
 if TYPE_CHECKING:
-    from playwright.async_api import BrowserContext, Page, Route
+    from playwright.async_api import Browser as Chromium
+    from playwright.async_api import BrowserContext, Frame, Page, Route
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
 POLL_SECONDS, QUIET_SECONDS = 0.05, 0.5
@@ -41,9 +46,39 @@ _FLAGS = (
     "--disable-gpu",
 )
 _LOADED_KINDS = frozenset({"document", "script", "stylesheet", "xhr", "fetch"})
-_OWN_HEADERS = frozenset({"host", "user-agent", "accept-encoding", "content-length", "connection"})
-_TRANSFER_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
+_OWN_HEADERS = frozenset({"host", "cookie", "user-agent", "accept-encoding", "content-length", "connection"})
+_TRANSFER_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding", "set-cookie"})
+_HASH_ROUTE = re.compile(r'href="[^"#]*#(?:!/?|/)\w')
 _INHERITED_VARIABLES = ("PATH", "HOME", "LANG", "TZ", "TMPDIR")
+
+
+class _Profile:
+    """The cookies and storage of one session. Its cookies are kept in step with those of the client."""
+
+    def __init__(self, context: "BrowserContext") -> None:
+        self.context, self.tabs = context, 0
+        self._known = set[tuple[str, str]]()
+
+    async def export_cookies(self, client: SiteClient, url: str) -> None:
+        """Give the browser the cookies for a page, for the scripts that read them."""
+        from playwright.async_api import Error
+
+        await self.import_cookies(client)
+        hidden = {(morsel.key, morsel.coded_value) for morsel in client.cookies if morsel["httponly"]}
+        for name, value in client.list_cookies(url).items() - self._known - hidden:
+            self._known.add((name, value))
+            with contextlib.suppress(Error):  # the client sends it nevertheless
+                await self.context.add_cookies([{"name": name, "value": value, "url": get_origin(url)}])
+
+    async def import_cookies(self, client: SiteClient) -> None:
+        """Give the client the cookies that scripts have set."""
+        for cookie in await self.context.cookies():
+            name, value, domain = cookie["name"], cookie["value"], cookie["domain"]
+            if (name, value) not in self._known:
+                self._known.add((name, value))
+                header = f"{name}={value}; Path={cookie['path']}" + "; Secure" * cookie["secure"]
+                header += f"; Domain={domain}" * domain.startswith(".")
+                client.cookies.update_cookies_from_headers([header], URL(f"https://{domain.lstrip('.')}/"))
 
 
 class Browser:
@@ -52,8 +87,10 @@ class Browser:
     def __init__(self, client: SiteClient) -> None:
         self.client = client
         self._lock, self._stack = asyncio.Lock(), contextlib.AsyncExitStack()
-        self._context: BrowserContext | None = None
-        self._files: dict[str, SiteResponse] = {}
+        self._chromium: Chromium | None = None
+        self._profiles: dict[Any, _Profile] = {}
+        """By the cookie jar of the session. A page of an expired session cannot spoil the storage of the next."""
+        self._files: dict[tuple[str, str], SiteResponse] = {}
         self._warnings = set[str]()
         self.failure: CollectError | None = None
 
@@ -76,24 +113,27 @@ class Browser:
                     raise Permanent(f"{response.url} has no input {name!r}; correct login.fields", code="login")
                 await control.fill(value)
             await control.press("Enter", no_wait_after=True)
-            await tab.wait_for_content("")
+            login = client.options.login
+            await tab.wait_for_content((login and login.logged_in) or 'html:not(:has(input[type="password" i]))')
+            await tab.share_session_storage()
             return await tab.read_content()
 
     async def close(self) -> None:
         from playwright.async_api import Error
 
-        self._context = None
+        self._chromium, self._profiles = None, {}
         with contextlib.suppress(Error):  # it has crashed
             await self._stack.aclose()
 
     async def fetch_resource(self, client: SiteClient, request: SiteRequest, *, is_static: bool) -> SiteResponse:
-        if is_static and request.url in self._files:
-            return self._files[request.url]
+        key = get_origin(request.referrer), request.url
+        if is_static and key in self._files:
+            return self._files[key]
         response = await client.follow_redirects(request)
         is_file = is_static and response.status == 200 and not response.is_html
         is_reusable = is_file and "no-" not in response.headers.get("Cache-Control", "")
         if is_reusable and sum(len(file.body) for file in (*self._files.values(), response)) <= MAX_CACHE_BYTES:
-            self._files[request.url] = response
+            self._files[key] = response
         return response
 
     def warn_once(self, kind: str, text: str) -> None:
@@ -105,40 +145,53 @@ class Browser:
     async def _open_tab(self, client: SiteClient, response: SiteResponse, *, stays: bool) -> AsyncIterator["_Tab"]:
         from playwright.async_api import Error
 
-        context, page = await self._ensure_started(), None
+        client = copy.copy(client)  # it keeps this session, even if another page logs in again
         try:
-            if cookies := client.list_cookies(response.url):  # for the scripts that read them
-                url = get_origin(response.url)
-                await context.add_cookies([{"name": name, "value": text, "url": url} for name, text in cookies.items()])
-            page = await context.new_page()
-            page.set_default_timeout(self.client.options.timeout * 1000)
-            tab = _Tab(self, client, page, response, stays=stays)
-            with contextlib.closing(tab):
-                await page.route("**/*", tab.answer_request)
-                await page.goto(response.url, wait_until="commit")
-                yield tab
+            async with self._use_profile(client) as profile:
+                await profile.export_cookies(client, response.url)
+                page = await profile.context.new_page()
+                page.set_default_timeout(self.client.options.timeout * 1000)
+                async with contextlib.aclosing(_Tab(self, client, profile, page, response, stays=stays)) as tab:
+                    await page.route("**/*", tab.answer_request)
+                    await page.goto(response.url, wait_until="commit")
+                    yield tab
+                    await profile.import_cookies(client)
         except (Error, TimeoutError) as error:
             reason = str(error).partition("\n")[0] or "a script does not end"
             raise Retryable(f"{response.url}: rendering has failed: {reason}", code="render") from None
-        finally:
-            if page is not None:
-                with contextlib.suppress(Error):
-                    await page.close()
 
-    async def _ensure_started(self) -> "BrowserContext":
+    @contextlib.asynccontextmanager
+    async def _use_profile(self, client: SiteClient) -> AsyncIterator[_Profile]:
         async with self._lock:
-            if self.failure is not None:
-                raise self.failure
-            if self._context is None or not (self._context.browser and self._context.browser.is_connected()):
-                await self.close()
-                try:
-                    self._context = await self._start_browser()
-                except Permanent as error:
-                    self.failure = error
-                    raise
-            return self._context
+            chromium = await self._ensure_started()
+            if (jar := client.cookies) not in self._profiles:
+                for old in [key for key, profile in self._profiles.items() if not profile.tabs]:
+                    if old is not self.client.cookies:
+                        await self._profiles.pop(old).context.close()
+                context = await chromium.new_context(
+                    user_agent=client.options.user_agent, service_workers="block", accept_downloads=False
+                )
+                self._profiles[jar] = _Profile(context)
+            profile = self._profiles[jar]
+            profile.tabs += 1
+        try:
+            yield profile
+        finally:
+            profile.tabs -= 1
 
-    async def _start_browser(self) -> "BrowserContext":
+    async def _ensure_started(self) -> "Chromium":
+        if self.failure is not None:
+            raise self.failure
+        if self._chromium is None or not self._chromium.is_connected():
+            await self.close()
+            try:
+                self._chromium = await self._start_browser()
+            except Permanent as error:
+                self.failure = error
+                raise
+        return self._chromium
+
+    async def _start_browser(self) -> "Chromium":
         from playwright.async_api import Error, async_playwright
 
         if self.client.context.isolated:
@@ -162,33 +215,58 @@ class Browser:
                 code="browser",
             ) from None
         self._stack.push_async_callback(browser.close)
-        return await browser.new_context(
-            user_agent=self.client.options.user_agent, service_workers="block", accept_downloads=False
-        )
+        return browser
 
 
 class _Tab:
     """One page and its requests. `stays`: it does not follow a script to another URL."""
 
     def __init__(
-        self, browser: Browser, client: SiteClient, page: "Page", document: SiteResponse, *, stays: bool
+        self,
+        browser: Browser,
+        client: SiteClient,
+        profile: _Profile,
+        page: "Page",
+        document: SiteResponse,
+        *,
+        stays: bool,
     ) -> None:
         self._browser, self.page, self._document, self._stays = browser, page, document, stays
-        self._client, self._options = client, client.options
+        self._client, self._options, self._profile = client, client.options, profile
         self._pending = set[asyncio.Task[SiteResponse]]()
         self._requests, self._active_at = 0, time.monotonic()
         self._failure: CollectError | None = None
         self._outcome: SiteResponse | None = None
         """What stands for the page: a redirect, or the refusal of a request for its data."""
-        self.has_left_origin = False
+        self._popups = list["Page"]()
+        page.on("popup", lambda popup: self._popups.append(popup))  # noqa: PLW0108 -- it refuses built-in methods
+        page.on("websocket", lambda _: self._warn_of_stream())
 
-    def close(self) -> None:
+    @property
+    def has_left_origin(self) -> bool:
+        return not self.page.url.startswith(f"{get_origin(self._document.url)}/")
+
+    async def aclose(self) -> None:
+        from playwright.async_api import Error
+
         for request in self._pending:
             request.cancel()
+        for page in (self.page, *self._popups):
+            with contextlib.suppress(Error):
+                await page.close()
+
+    async def share_session_storage(self) -> None:
+        """Give all further tabs the `sessionStorage` of this one, which may hold the token of a login."""
+        async with asyncio.timeout(self._options.timeout):
+            origin, items = map(json.dumps, await self.page.evaluate("[origin, Object.entries(sessionStorage)]"))
+        await self._profile.context.add_init_script(
+            f"if (origin === {origin}) for (const [key, value] of {items}) sessionStorage[key] ??= value"
+        )
 
     async def wait_for_content(self, selector: str) -> None:
         """Wait until the page is quiet and has the selector. The time that its requests take or wait does not count."""
         self._active_at, left, grace = time.monotonic(), self._options.timeout, GRACE_SECONDS
+        grace = grace if self._stays else left  # a login may take several requests
         while self._outcome is None and self._failure is None:
             began = time.monotonic()
             await asyncio.sleep(POLL_SECONDS)
@@ -202,7 +280,8 @@ class _Tab:
                 problem = "kept making requests" if is_found else f"had no {selector!r}"
                 remedy = "set wait_for" if is_found else 'name the pages that have it, as in render = ["/products/*"]'
                 text = f"pages such as {self._document.url} {problem} for {self._options.timeout:g} s; {remedy}"
-                self._browser.warn_once(problem, text)
+                if self._stays:  # else the login reports what it lacks
+                    self._browser.warn_once(problem, text)
                 return
 
     async def read_content(self) -> SiteResponse:
@@ -214,6 +293,11 @@ class _Tab:
             text = mask_text(await self.page.content(), self._client.echoes.bound_secrets)
         if len(body := text.encode(errors="replace")) > self._options.max_bytes:
             raise Permanent(f"{self._document.url}: the rendered page is larger than max_bytes", code="page-size")
+        if self._stays and self._options.login and self._is_login_page(self.page.url):
+            return SiteResponse(self._document.url, 302, CIMultiDict(Location=self._options.login.url))
+        if _HASH_ROUTE.search(text):
+            text = f"pages such as {self._document.url} link to routes after a #, which the crawl cannot visit"
+            self._browser.warn_once("routes", text)
         return self._document._replace(body=body, charset="utf-8")
 
     async def answer_request(self, route: "Route") -> None:
@@ -229,9 +313,12 @@ class _Tab:
         self._requests += 1
         if self._requests == 1:
             return self._document
-        url = normalize_url(request.url)
+        address = request.url.partition("?")[0]
+        url = normalize_url(request.url) or normalize_url(address)  # the query of an API may be very long
         if url is None or request.resource_type not in _LOADED_KINDS:
             self._requests -= 1
+            if request.resource_type == "eventsource":
+                self._warn_of_stream()
             return None
         if self._requests > MAX_REQUESTS:
             self._failure = Permanent(f"{self._document.url} makes more than {MAX_REQUESTS} requests", code="render")
@@ -250,50 +337,96 @@ class _Tab:
         finally:
             self._pending.discard(task)
             self._active_at = time.monotonic()
-        self.has_left_origin |= is_navigation and get_origin(response.url if response else url) != self._origin
-        if response is not None and self._stays and self._is_own(url):
-            self._note_expired_session(request.url, response)
+        if response is not None and self._stays:
+            self._note_response(request, response, is_navigation=is_navigation)
+        if response is not None and response.is_redirect:  # the browser would follow it past the client
+            location = self._client.read_location(response)
+            fragment = "".join(location.partition("#")[1:]).replace("<", "%3C")
+            target = json.dumps((normalize_url(location, url) or "about:blank") + fragment)
+            return SiteResponse(url, 200, CIMultiDict(), f"<script>location.replace({target})</script>".encode())
         return response
 
-    def _note_expired_session(self, url: str, response: SiteResponse) -> None:
+    def _note_response(self, request: Any, response: SiteResponse, *, is_navigation: bool) -> None:
         """Make the whole page answer as a request for its data did, if that asks for a login."""
-        if (login := self._options.login) is None:
-            return
-        is_form = is_login_url(response.url) or response.url.partition("?")[0] == login.url.partition("?")[0]
-        if is_form and response.url != url:
-            self._outcome = SiteResponse(self._document.url, 302, CIMultiDict(Location=login.url))
-        elif response.status in (401, 403):
+        login, url = self._options.login, request.url
+        if is_navigation and response.status != 200:  # the page has loaded itself again
             self._outcome = response._replace(url=self._document.url)
+        elif not (self._is_own(url) or "authorization" in request.headers):
+            return
+        elif login and response.url != url and self._is_login_page(response.url):
+            self._outcome = SiteResponse(self._document.url, 302, CIMultiDict(Location=login.url))
+        elif login and response.status in (401, 403):
+            self._outcome = response._replace(url=self._document.url)
+        elif response.status >= 400 and request.resource_type != "stylesheet":
+            text = f"pages such as {self._document.url} may be incomplete: {url.partition('?')[0]} answers"
+            self._browser.warn_once(f"status {response.status}", f"{text} {response.status}")
+
+    def _is_login_page(self, url: str) -> bool:
+        form = self._options.login.url.partition("?")[0] if self._options.login else None
+        return url != self._document.url and (is_login_url(url) or url.partition("?")[0] == form)
 
     async def _send_request(self, request: Any) -> SiteResponse:
-        client, sender = self._client, normalize_url(request.frame.url) or self._document.url
+        client, sender = self._client, _find_frame_url(request.frame) or self._document.url
         headers = {name: value for name, value in (await request.all_headers()).items() if name not in _OWN_HEADERS}
-        is_foreign = get_origin(sender) not in (*client.trusted, self._origin, get_origin(request.url))
+        is_navigation = request.is_navigation_request()
+        is_static = request.resource_type in ("script", "stylesheet")
+        if not is_static:
+            await self._profile.import_cookies(client)
         sent = SiteRequest(
             request.url, headers, request.method, request.post_data_buffer, obeys_robots=self._stays,
-            is_anonymous=is_foreign, referrer=self._document.url,
+            is_anonymous=not self._may_use_credentials(request, sender), referrer=sender, is_scripted=True,
         )  # fmt: skip
-        is_static = request.resource_type in ("script", "stylesheet")
-        return await self._browser.fetch_resource(client, sent, is_static=is_static)
+        if is_navigation:
+            response = await client.send_request(sent, client.read_response)
+        else:
+            response = await self._browser.fetch_resource(client, sent, is_static=is_static)
+        if "Set-Cookie" in response.headers and not sent.is_anonymous:
+            await self._profile.export_cookies(client, request.url)
+        return response
 
-    @property
-    def _origin(self) -> str:
-        return get_origin(self._document.url)
+    def _may_use_credentials(self, request: Any, sender: str) -> bool:
+        """Check whether a request gets the cookies and the headers of the task. Pages of other sites get neither."""
+        client, is_top = self._client, request.frame.parent_frame is None
+        if get_origin(sender) in client.trusted or f".{get_site(request.url)}".endswith(f".{get_site(sender)}"):
+            return True
+        if not self._stays:  # a login may lead through several sites
+            return is_top and (request.is_navigation_request() or not self.has_left_origin)
+        has_secrets = get_origin(request.url) in client.trusted and bool(client.options.headers)
+        return is_top and self._is_own(request.url) and not has_secrets
 
     def _is_own(self, url: str) -> bool:
-        """Check whether a URL belongs to the site of the page, or to one of its subdomains."""
-        return f".{get_site(url)}".endswith(f".{get_site(self._document.url)}")
+        """Check whether a URL probably belongs to the operator of the page, as api.example.org for app.example.org."""
+        host, own = (URL(at, encoded=True).raw_host or "" for at in (url, self._document.url))
+        parent = own.partition(".")[2]
+        is_domain = "." in parent and len(parent.partition(".")[0]) > 3  # unlike co.uk
+        return f".{host}".endswith(f".{parent if is_domain else own.removeprefix('www.')}")
+
+    def _warn_of_stream(self) -> None:
+        text = f"pages such as {self._document.url} may be incomplete: WebSockets and server-sent events do not work"
+        self._browser.warn_once("stream", text)
 
     def _note_failure(self, url: str, error: CollectError) -> None:
-        if self._is_own(url) and error.code not in ("robots", "network"):
+        if (self._is_own(url) and error.code not in ("robots", "network")) or error.code == "secret":
             self._failure = error
         else:
             text = f"pages may be incomplete, because the browser could not load all that they ask for: {error}"
             self._browser.warn_once(f"{error.code} {self._is_own(url)}", text)
 
 
+def _find_frame_url(frame: "Frame | None") -> str | None:
+    """Return the URL of a frame, or of the nearest one around it if it has none."""
+    if frame is None:
+        return None
+    return normalize_url(frame.url.partition("?")[0]) or _find_frame_url(frame.parent_frame)
+
+
 def _build_headers(response: SiteResponse) -> dict[str, str]:
     """Playwright would allow every origin to read a response that has no header for CORS."""
     names = {name.lower() for name in response.headers} - _TRANSFER_HEADERS
-    headers = {name: ("\n" if name == "set-cookie" else ", ").join(response.headers.getall(name)) for name in names}
-    return {"access-control-allow-origin": get_origin(response.url), "content-type": "text/html", **headers}
+    headers = {name: ", ".join(response.headers.getall(name)).encode(errors="replace").decode() for name in names}
+    headers = {"access-control-allow-origin": get_origin(response.url), "content-type": "text/html", **headers}
+    if response.is_html and not response.charset and not response.body.isascii():
+        with contextlib.suppress(UnicodeDecodeError):  # as for pages that are not rendered
+            response.body.decode()
+            headers["content-type"] += "; charset=utf-8"
+    return headers

@@ -15,9 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import msgspec
+from multidict import CIMultiDict
 from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
+from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.answer import MAX_WAIT_SECONDS, parse_retry_after
 from plugins.http.client import HttpClient
 from plugins.http.echo import EchoFilter
@@ -54,7 +56,10 @@ ReadResponse = Callable[[HttpRequest, "aiohttp.ClientResponse"], Awaitable[Resul
 
 
 class SiteRequest(msgspec.Struct, frozen=True):
-    """`is_anonymous`: without cookies and the headers of the task. `referrer`: the page that causes it, if any."""
+    """`is_anonymous`: without cookies and the headers of the task. `referrer`: the page that causes it, if any.
+
+    `is_scripted`: that page can read the answer. `is_raw`: the body is not decompressed.
+    """
 
     url: str
     headers: Mapping[str, str] = {}
@@ -63,6 +68,8 @@ class SiteRequest(msgspec.Struct, frozen=True):
     obeys_robots: bool = True
     is_anonymous: bool = False
     referrer: str = ""
+    is_scripted: bool = False
+    is_raw: bool = False
 
 
 class SiteResponse(NamedTuple):
@@ -78,6 +85,10 @@ class SiteResponse(NamedTuple):
     def is_html(self) -> bool:
         return "html" in self.headers.get("Content-Type", "text/html").lower()
 
+    @property
+    def is_redirect(self) -> bool:
+        return self.status in REDIRECT_STATUSES and "Location" in self.headers
+
 
 class _Server:
     """`robots`: its rules; None: everything is allowed. `next_request_at`: by the monotonic clock."""
@@ -89,7 +100,7 @@ class _Server:
         self.robots: Any = None
         self.delay = options.delay
         self.next_request_at = 0.0
-        self.is_private: bool | None = None
+        self.are_public: list[bool] | None = None
 
     async def wait_for_delay(self, crawls: int = 1) -> None:
         if self.next_request_at:
@@ -137,6 +148,7 @@ class SiteClient:
         server = self._servers[get_origin(request.url)]
         if request.referrer:
             await self._refuse_private_target(request)
+        self._refuse_bound_secrets(request)
         async with server.semaphore:
             for _ in range(MAX_WAITS):
                 try:
@@ -155,11 +167,11 @@ class SiteClient:
         """Send a request and follow its redirects, as a browser does. `read`: default `read_response`.
 
         A body never goes to another origin. Neither do the headers of the request, or the credentials of one that a
-        page has caused, because the page would read the answer as its own.
+        script has made, because the page would read the answer as its own.
         """
         for _ in range(MAX_HOPS):
             response = await self.send_request(request, read or self.read_response, is_large=is_large)
-            if response.status not in REDIRECT_STATUSES or "Location" not in response.headers:
+            if not response.is_redirect:
                 return response
             request = _redirect_request(request, response.status, self.read_location(response))
         raise Permanent(f"{request.url.partition('?')[0]}: more than {MAX_HOPS} redirects", code="redirects")
@@ -178,8 +190,11 @@ class SiteClient:
 
     def list_cookies(self, url: str) -> dict[str, str]:
         """Return the cookies for a URL, with their values as they are sent."""
-        cookies = self.cookies.filter_cookies(URL(url, encoded=True)) if len(self.cookies) else {}
-        return {name: morsel.coded_value for name, morsel in cookies.items()}
+        if not len(self.cookies):
+            return {}
+        received = {(morsel.key, morsel.value): morsel.coded_value for morsel in self.cookies}  # with their quotes
+        cookies = self.cookies.filter_cookies(URL(url, encoded=True))
+        return {name: received.get((name, morsel.value), morsel.coded_value) for name, morsel in cookies.items()}
 
     async def warm_up(self, url: str) -> None:
         if self.options.robots:
@@ -200,7 +215,7 @@ class SiteClient:
             with translate_http_errors(built):
                 async with self._session.request(
                     built.method, built.url, headers=built.headers, data=request.body, allow_redirects=False,
-                    timeout=self._part_timeout if is_large else self._timeout,
+                    timeout=self._part_timeout if is_large else self._timeout, auto_decompress=not request.is_raw,
                 ) as response:  # fmt: skip
                     report_status(response.status)
                     if "Set-Cookie" in response.headers and not request.is_anonymous:
@@ -211,16 +226,18 @@ class SiteClient:
     def _build_request(self, request: SiteRequest) -> HttpRequest:
         options = self.options
         own = options.headers if get_origin(request.url) in self.trusted and not request.is_anonymous else {}
-        headers = {"User-Agent": options.user_agent, **own, **request.headers}
+        headers = CIMultiDict({"User-Agent": options.user_agent})
+        headers.update(own)
+        headers.update(request.headers)
         if not request.is_anonymous and (cookies := self.list_cookies(request.url)):
-            header = ";".join(headers.pop(name) for name in [*headers] if name.lower() == "cookie")
+            header = headers.get("Cookie", "")
             pairs = (pair.strip().partition("=") for pair in header.split(";") if pair.strip())
             merged = {name: value for name, _, value in pairs} | cookies
             headers["Cookie"] = "; ".join(f"{name}={value}" for name, value in merged.items())
         return HttpRequest(
             method=request.method,
             url=URL(request.url, encoded=True),
-            headers=headers,
+            headers=dict(headers),
             timeout=options.timeout,
             max_bytes=options.max_bytes,
         )
@@ -230,22 +247,36 @@ class SiteClient:
 
         Browsers have the same rule; see the W3C draft "Private Network Access".
         """
-        if get_origin(request.url) in (get_origin(request.referrer), *self.trusted):
+        origins = {get_origin(request.url), get_origin(request.referrer)}
+        if len(origins) == 1 or origins <= self.trusted:
             return
-        if await self._is_private(request.url) and not await self._is_private(request.referrer):
+        if not all(await self._classify_addresses(request.url)) and any(
+            await self._classify_addresses(request.referrer)
+        ):
             raise Permanent(f"{get_origin(request.url)}: a public page may not use a private address", code="network")
 
-    async def _is_private(self, url: str) -> bool:
+    async def _classify_addresses(self, url: str) -> list[bool]:
+        """Tell for each address of a server whether it is public. A hostile name may have both kinds."""
         server, parsed = self._servers[get_origin(url)], URL(url, encoded=True)
-        if server.is_private is None and self.context.network is not None:
+        if server.are_public is None and self.context.network is not None:
             try:
                 addresses = await self.context.network.check_host(parsed.raw_host or "", parsed.port or 0)
             except Retryable:
                 if not getattr(self.context.network, "proxy", ""):
                     raise
                 addresses = ()  # only the proxy can resolve it
-            server.is_private = not all(ipaddress.ip_address(address).is_global for address in addresses)
-        return bool(server.is_private)
+            server.are_public = [ipaddress.ip_address(address).is_global for address in addresses]
+        return server.are_public or [True]
+
+    def _refuse_bound_secrets(self, request: SiteRequest) -> None:
+        """A script or a form may pass on the password that was typed into its page."""
+        if not self.echoes.bound_secrets or get_origin(request.url) in self.trusted:
+            return
+        host, bindings = normalize_host(URL(request.url, encoded=True).raw_host or ""), self.context.secrets
+        foreign = frozenset(at for at in self.echoes.bound_secrets if not is_allowed_host(host, bindings[at] or ()))
+        text = "\n".join([request.url, *request.headers.values(), (request.body or b"").decode(errors="replace")])
+        if mask_text(text, foreign) != text:
+            raise Permanent(f"a request to {host} is refused: it has a secret that may not go there", code="secret")
 
     def _check_status(self, request: HttpRequest, status: int, headers: Mapping[str, str]) -> None:
         """Raise Retryable if the server cannot answer now."""
@@ -295,5 +326,5 @@ def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteR
         return msgspec.structs.replace(request, url=url)
     if request.body is not None:
         raise Permanent(f"{old.origin()} redirects a form to {new.origin()}, which is refused", code="redirects")
-    is_anonymous = request.is_anonymous or bool(request.referrer)
+    is_anonymous = request.is_anonymous or request.is_scripted
     return msgspec.structs.replace(request, url=url, headers={}, is_anonymous=is_anonymous)

@@ -12,7 +12,7 @@ import re
 import secrets
 import shutil
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 
@@ -20,6 +20,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
 from plugins.files.stores.address import open_store
+from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
 from plugins.http.fetch import HttpRequest
 from plugins.masking import mask_text, may_contain_secret
@@ -62,6 +63,13 @@ class Downloader:
         self._store: FileStore | None = None
         self._slots = asyncio.Semaphore(client.options.concurrency)
         self._paths: dict[str, str | None] = {}
+        self.expected_urls = set[str]()
+        """Files that records link to. The crawl does not also request them as pages."""
+        self._has_warned = False
+
+    def expect_files(self, records: Iterable[Record]) -> None:
+        urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
+        self.expected_urls.update(url for url in urls if _FILE_SUFFIX.search(url.partition("?")[0]))
 
     async def add_files(self, records: Sequence[Record]) -> list[Rejected]:
         """Store the files, and give each record the fields `NAME_path`. Returns a dead letter for each missing file.
@@ -122,13 +130,19 @@ class Downloader:
             return error
 
     async def _fetch_file(self, url: str, file: IO[bytes]) -> CollectError | None:
-        request, read = SiteRequest(url, referrer=self._site), functools.partial(self._copy_body, file)
+        path, read = url.partition("?")[0].lower(), functools.partial(self._copy_body, file)
+        # Many servers declare the compression of an archive as its Content-Encoding.
+        is_archive = path.endswith((".gz", ".tgz"))
+        request = SiteRequest(url, {"Accept-Encoding": "identity"}, referrer=self._site, is_raw=is_archive)
         fetch = functools.partial(self._client.follow_redirects, request, read, is_large=True)
-        response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
+        response = await (self._session.fetch_logged_in(url, fetch, is_page=False) if self._session else fetch())
         if response.status != 200:
             return Permanent(f"{url} answers {response.status}", code="download")
-        if response.body and _FILE_SUFFIX.search(url.partition("?")[0]):
+        if response.body and _FILE_SUFFIX.search(path):
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
+        if response.body and not path.endswith((".htm", ".html")) and not self._has_warned:
+            self._has_warned = True
+            self._client.context.warn(f"downloads such as {url} are web pages, perhaps with an error message")
         return None
 
     async def _copy_body(
@@ -137,10 +151,8 @@ class Downloader:
         """Write the body to the file. The result has the body only if it is a web page, which may be a login form."""
         file.seek(0)
         file.truncate()
-        if response.content_type == "text/html" or response.status != 200:
-            page = await self._client.read_response(request, response)
-            file.write(page.body)
-            return page._replace(body=page.body if page.body.lstrip().startswith(b"<") else b"")
+        if response.status != 200:
+            return SiteResponse(str(request.url), response.status, response.headers)
         bound, limit, recent = self._client.echoes.bound_secrets, self._client.context.max_download, b""
         async for block in response.content.iter_chunked(BLOCK_BYTES):
             if file.tell() + len(block) > limit:
@@ -151,21 +163,24 @@ class Downloader:
                 raise Permanent(f"{request}: the file contains a secret that is bound to hosts", code="secret")
             file.write(block)
         self._client.bytes += file.tell()
-        return SiteResponse(str(request.url), response.status, response.headers)
+        file.seek(0)
+        is_attachment = response.headers.get("Content-Disposition", "").lower().startswith("attachment")
+        start = file.read(BLOCK_BYTES) if response.content_type == "text/html" and not is_attachment else b""
+        page = start if start.lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<") else b""
+        return SiteResponse(str(request.url), response.status, response.headers, page, response.charset)
 
 
 def _list_urls(value: Any) -> list[str]:
-    return [str(item) for item in (value if isinstance(value, list) else [value]) if item]
+    """Return the links in a field, normalized if they are URLs. Links to two pages of a file name one file."""
+    links = (str(item) for item in (value if isinstance(value, list) else [value]) if item)
+    return [normalize_url(link) or link for link in links]
 
 
 def _store_file(store: FileStore, name: str, file: IO[bytes]) -> None:
-    new = store.start_file(hidden := f".{secrets.token_hex(8)}.new")
-    try:
+    if isinstance(store, BucketStore):  # an object appears in one step
+        store.upload_file(name, file)
+        return
+    with store.create_file(hidden := f".{secrets.token_hex(8)}.new") as new:
         file.seek(0)
         shutil.copyfileobj(file, new, BLOCK_BYTES)
-        new.finish()
-    except BaseException:
-        with contextlib.suppress(OSError):  # report the first error, not this one
-            new.discard()
-        raise
     rename_file(store, hidden, name)

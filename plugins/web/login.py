@@ -4,7 +4,8 @@ The session lives in the cookies of one shard's client. A shard that moves to an
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
@@ -25,15 +26,23 @@ if TYPE_CHECKING:
 
 MAX_LOGINS = 3
 """The most new logins for one request. With short sessions, other requests may use up the first."""
+MAX_RELAYS = 3
+"""The most forms that pass the result of a single sign-on from one server to the next."""
+_AMBIGUOUS_STATUSES = frozenset({302, 303, 307, 404})
+"""Ordinary answers, with which many sites also turn guests away."""
+_Fetch = Callable[[], Awaitable[SiteResponse]]
 _CONTROLS = "input[name], select[name], textarea[name], button[name]"
+_MASKED_INPUT = 'input[type="password" i]'
 _MESSAGES = '[role="alert"], .error, .errors, .errorlist, .alert, #error'
 
 
 class LoginSession:
-    """The session of one shard. `browser`: for a form that needs JavaScript."""
+    """The session of one shard. `start`: its first URL. `browser`: for a form that needs JavaScript."""
 
-    def __init__(self, client: SiteClient, login: Login, browser: "Browser | None") -> None:
-        self._client, self._login, self._browser = client, login, browser
+    def __init__(self, client: SiteClient, login: Login, start: str, browser: "Browser | None") -> None:
+        self._client, self._login, self._start, self._browser = client, login, start, browser
+        self._probe: _Fetch | None = None
+        """Fetches the last page that could be read, to see whether the session still lasts."""
         self._url = normalize_url(login.url) or login.url
         self._lock, self._logins = asyncio.Lock(), 0
         self._slots = asyncio.Semaphore(client.options.concurrency)
@@ -45,20 +54,32 @@ class LoginSession:
     def is_form_url(self, url: str) -> bool:
         return url.partition("?")[0] == self._url.partition("?")[0]
 
-    async def fetch_logged_in(self, url: str, fetch: Callable[[], Awaitable[SiteResponse]]) -> SiteResponse:
+    async def fetch_logged_in(self, url: str, fetch: _Fetch, *, is_page: bool = True) -> SiteResponse:
         """Call `fetch` within a valid session. Raises Permanent if the URL needs other rights; see also `failure`."""
-        folder, refused = url.partition("?")[0].rpartition("/")[0], 0
+        folder, session = url.partition("?")[0].rpartition("/")[0], 0
         async with self._slots:  # or the request would queue up again, and the new session expire meanwhile
             for _ in range(MAX_LOGINS + 1):
-                refused = await self._renew_session(refused)
-                if not self._is_logged_out(response := await fetch()):
+                session = await self._renew_session(session)
+                if self._is_logged_out(response := await fetch()):
+                    if folder in self._closed_folders and await self._is_session_valid(session):
+                        break
+                elif response.status not in _AMBIGUOUS_STATUSES or await self._is_session_valid(session):
+                    if is_page and (response.body or response.status == 304):
+                        self._probe = fetch
                     return response
-                if response.status == 403 and folder in self._closed_folders:
-                    break
         self._closed_folders.add(folder)
         if response.status in (401, 403):
             return response
         raise Permanent(f"{url} asks for a login even in a new session; check login, or set exclude", code="login")
+
+    async def _is_session_valid(self, session: int) -> bool:
+        """Check whether the session with this number is the current one, and can still read what it could."""
+        if (probe := self._probe) is not None and session == self._logins:
+            response = await probe()
+            if response.status in _AMBIGUOUS_STATUSES or self._is_logged_out(response):
+                return False
+        async with self._lock:  # a login may be under way
+            return session == self._logins
 
     async def _renew_session(self, refused: int) -> int:
         """Log in, unless there is a newer session than the one with this number. Returns the number of the session."""
@@ -84,24 +105,28 @@ class LoginSession:
         if self._login.logged_in:
             return parse_html(response.body, response.charset).css_first(self._login.logged_in) is None
         may_have_form = all(name.encode() in response.body for name in self._login.fields if name.isascii())
-        return may_have_form and self._find_form(parse_html(response.body, response.charset)) is not None
+        if not may_have_form:
+            return False
+        tree = parse_html(response.body, response.charset)
+        if self._find_form(tree) is not None:
+            return True
+        inputs = tree.css("input") if len(tree.css(_MASKED_INPUT)) == 1 else []  # a script needs no form element
+        return self._login.fields.keys() <= {node.attributes.get(key) for node in inputs for key in ("name", "id")}
 
     def _find_form(self, tree: "LexborHTMLParser") -> "LexborNode | None":
         """Return the form that has all fields. One for a new user or a new password has two password fields."""
         forms = [form for form in tree.css("form") if self._login.fields.keys() <= {*_list_names(form)}]
-        return next((form for form in forms if len(form.css('input[type="password" i]')) <= 1), None)
+        return next((form for form in forms if len(_find_container(form).css(_MASKED_INPUT)) <= 1), None)
 
     async def _log_in(self) -> None:
         """Use new cookies, because the answers to other requests may set those of an expired session meanwhile."""
         client = self._client.fork_session()
-        page = await client.follow_redirects(SiteRequest(self._url, obeys_robots=False))
-        self._require_own_origin(page.url, "redirects to")
-        if page.status >= 400 and page.status != 401:
-            raise Permanent(f"the login page {self._url} answers {page.status}; correct login.url", code="login")
+        page = await self._fetch_login_page(client)
         tree = parse_html(page.body, page.charset)
         form = self._find_form(tree)
-        if form is not None and (form.attributes.get("method") or "").lower() == "post":
-            answer = await self._submit_form(client, form, page.url)
+        if form is not None and _is_posted(form):
+            self._require_own_origin(_resolve_action(form, page), "sends its form to")
+            answer = await _pass_relays(client, await _submit_form(client, form, page, self._login.fields))
         elif self._browser is not None:
             answer = await self._browser.submit_login(client, page, self._login.fields)
         else:
@@ -115,13 +140,18 @@ class LoginSession:
             raise self._explain_refusal(answer)
         self._client.cookies = client.cookies
 
-    async def _submit_form(self, client: SiteClient, form: "LexborNode", url: str) -> SiteResponse:
-        action = normalize_url(form.attributes.get("action") or url, url) or ""
-        self._require_own_origin(action, "sends its form to")
-        values = [pair for pair in _list_default_values(form) if pair[0] not in self._login.fields]
-        body = urlencode([*values, *self._login.fields.items()]).encode()
-        headers = {"Content-Type": "application/x-www-form-urlencoded", "Origin": get_origin(url), "Referer": url}
-        return await client.follow_redirects(SiteRequest(action, headers, "POST", body, obeys_robots=False))
+    async def _fetch_login_page(self, client: SiteClient) -> SiteResponse:
+        """With single sign-on, the form works only if the site has redirected to it."""
+        if get_origin(self._url) != get_origin(self._start):
+            with contextlib.suppress(Permanent):
+                page = await client.follow_redirects(SiteRequest(self._start, obeys_robots=False, referrer=self._start))
+                if page.status == 200 and get_origin(page.url) == get_origin(self._url):
+                    return page
+        page = await client.follow_redirects(SiteRequest(self._url, obeys_robots=False, referrer=self._url))
+        self._require_own_origin(page.url, "redirects to")
+        if page.status >= 400 and page.status != 401:
+            raise Permanent(f"the login page {self._url} answers {page.status}; correct login.url", code="login")
+        return page
 
     def _require_own_origin(self, url: str, verb: str) -> None:
         """The password may be bound to the host of `login.url`."""
@@ -142,14 +172,66 @@ class LoginSession:
         return Permanent(f"the login at {self._url} has failed: {reason}{quotation}; check login.fields", code="login")
 
 
+async def _submit_form(
+    client: SiteClient, form: "LexborNode", page: SiteResponse, fields: Mapping[str, str]
+) -> SiteResponse:
+    values = [pair for pair in _list_default_values(form) if pair[0] not in fields]
+    encoding = _choose_encoding(form, page)
+    body = urlencode([*values, *fields.items()], encoding=encoding, errors="xmlcharrefreplace").encode()
+    url, action = page.url, _resolve_action(form, page)
+    headers = {"Content-Type": "application/x-www-form-urlencoded", "Origin": get_origin(url), "Referer": url}
+    return await client.follow_redirects(SiteRequest(action, headers, "POST", body, obeys_robots=False, referrer=url))
+
+
+async def _pass_relays(client: SiteClient, page: SiteResponse) -> SiteResponse:
+    """Send the forms with which SAML, OpenID Connect and WS-Federation return to the site."""
+    for _ in range(MAX_RELAYS):
+        forms = parse_html(page.body, page.charset).css("form")
+        relay = next((form for form in forms if {"SAMLResponse", "id_token", "wresult"} & {*_list_names(form)}), None)
+        if relay is None or not _resolve_action(relay, page):
+            break
+        page = await _submit_form(client, relay, page, {})
+    return page
+
+
+def _is_posted(form: "LexborNode") -> bool:
+    return (form.attributes.get("method") or "").lower() == "post"
+
+
+def _resolve_action(form: "LexborNode", page: SiteResponse) -> str:
+    """Return the URL to which a form is sent; "" if it is none."""
+    base = form.parser.css_first("base[href]")
+    base_url = base and normalize_url(base.attributes["href"] or "", page.url)
+    return normalize_url((form.attributes.get("action") or page.url).strip(), base_url or page.url) or ""
+
+
+def _choose_encoding(form: "LexborNode", page: SiteResponse) -> str:
+    """A form is sent in the encoding of its page."""
+    import webencodings
+
+    meta = form.parser.css_first("meta[charset], meta[content*=charset]")
+    declared = meta and (meta.attributes.get("charset") or meta.attributes.get("content") or "").rpartition("=")[2]
+    labels = (form.attributes.get("accept-charset"), page.charset, declared)
+    encoding = next(filter(None, (webencodings.lookup(label or "") for label in labels)), webencodings.UTF8)
+    return "utf-8" if encoding.name.startswith(("utf", "x-user", "replace")) else str(encoding.codec_info.name)
+
+
+def _find_container(form: "LexborNode") -> "LexborNode":
+    """The parser empties a form that is written between the rows of a table, but its inputs still belong to it."""
+    node = form
+    while form.child is None and node.parent is not None and node.parent.tag in ("tr", "tbody", "table"):
+        node = node.parent
+    return node
+
+
 def _list_names(form: "LexborNode") -> list[str]:
-    return [*dict.fromkeys(control.attributes["name"] or "" for control in form.css(_CONTROLS))]
+    return [*dict.fromkeys(control.attributes["name"] or "" for control in _find_container(form).css(_CONTROLS))]
 
 
 def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:
     """List what a browser sends for the untouched form; see WHATWG HTML, "Constructing the entry list"."""
     values, has_button = list[tuple[str, str]](), False
-    for control in form.css(_CONTROLS):
+    for control in _find_container(form).css(_CONTROLS):
         attributes = control.attributes
         kind = (attributes.get("type") or ("submit" if control.tag == "button" else "")).lower()
         value = attributes.get("value") or ""

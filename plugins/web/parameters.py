@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Sequence
 from plugins.web.options import CrawlOptions
 
 _SESSION_NAME = "sid|sess|session|sess(?:ion)?[_-]?(?:id|key|token)"
-_LINK = re.compile(r"""(?<=href=)(["']?[^"'?<>\s]*)\?([^"'#<>\s]*)""", re.IGNORECASE)
-_SEPARATOR = re.compile("&(?:amp;)?")
+_LINK = re.compile(r"""(?<=href=)(["']?[^"'?<>\s]*)\?((?:&#\w+;|[^"'#<>\s])*)""", re.IGNORECASE)
+_SEPARATOR = re.compile("&(?:amp;|#0*38;|#x0*26;|(?!#))")
 _SHORT_NUMBER = re.compile(r"\d{0,9}")
 
 
@@ -36,7 +36,7 @@ class ParameterFilter:
         return cleaned.encode("latin-1") if names else body
 
     def clean_url(self, url: str, cookies: Iterable[str]) -> str:
-        """Do the same for the target of a redirect."""
+        """Do the same for the target of a redirect, or an entry of a sitemap."""
         path, _, query = url.partition("?")
         names = self._choose_names([(path, query)], {*cookies})
         return _remove_parameters(path, query, names, "&") if names else url
@@ -68,5 +68,9 @@ def _matches_name(name: str, patterns: Iterable[str]) -> bool:
 
 
 def _remove_parameters(path: str, query: str, names: set[str], separator: str) -> str:
-    kept = separator.join(part for part in _SEPARATOR.split(query) if part.partition("=")[0] not in names)
+    parts = _SEPARATOR.split(query)
+    others = [part for part in parts if part.partition("=")[0] not in names]
+    if others == parts:
+        return f"{path}?{query}"
+    kept = separator.join(others)
     return f"{path}?{kept}" if kept or not path.strip("\"'") else path

@@ -54,12 +54,14 @@ class PageFetcher:
         self._browser = Browser(client) if options.render else None
         self._rendered = CrawlScope(["*"], options.render if isinstance(options.render, list) else [], [])
         self._tabs = asyncio.Semaphore(min(MAX_TABS, options.concurrency))
-        self._session = LoginSession(client, options.login, self._browser) if options.login else None
+        self._session = LoginSession(client, options.login, seeds[0], self._browser) if options.login else None
         self._downloader = options.download and Downloader(
             client, self._session, options.download, seeds[0], is_preview=is_preview
         )
         self._parameters = ParameterFilter(options, context.warn)
         self.extractor = Extractor(options)
+        if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
+            context.warn(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}")
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 
     @property
@@ -75,6 +77,8 @@ class PageFetcher:
         """
         if self._session is not None and (self._session.is_form_url(url) or is_logout_url(url)):
             return Dropped("a link to log in or out", example=url)
+        if self._downloader and url in self._downloader.expected_urls:
+            return Dropped("a file to download", example=url, expected=True)
         browser = self._browser if self._browser is not None and self._rendered.has_url(url) else None
         validators = cached_page.validators if cached_page and not browser else {}
         request = SiteRequest(url, validators, obeys_robots=not is_robots_url(url))
@@ -84,8 +88,8 @@ class PageFetcher:
                 response = await (self._session.fetch_logged_in(url, fetch) if self._session else fetch())
             if cached_page is not None and response.status == 304:
                 self._context.metrics.count("unchanged")
-                return cached_page
-            return self._convert_response(url, response, start=start, is_rendered=browser is not None)
+                return self._note_files(cached_page)
+            return self._note_files(self._convert_response(url, response, start=start, is_rendered=browser is not None))
         except CollectError as error:
             if any(part is not None and error is part.failure for part in (self._session, self._browser)):
                 raise
@@ -100,6 +104,11 @@ class PageFetcher:
             self._downloader.close()
         if self._browser is not None:
             await self._browser.close()
+
+    def _note_files(self, page: VisitOutcome) -> VisitOutcome:
+        if self._downloader and isinstance(page, WebPage):
+            self._downloader.expect_files([page.fields, page.detail, *(item.fields for item in page.items)])
+        return page
 
     async def _request_page(self, request: SiteRequest, browser: Browser | None, *, start: bool) -> SiteResponse:
         read, cookies = functools.partial(self._read_page, start=start), self.client.list_cookies(request.url)
@@ -147,6 +156,8 @@ class PageFetcher:
             page = parse_sitemap(url, response.body) if start else None
         except UnreadableBody as error:
             return Retryable(f"GET {url.partition('?')[0]}: the response is {error}", code="unreadable")
+        if page is not None and self._options.ignore_parameters:
+            page.links = [self._parameters.clean_url(link, ()) for link in page.links]
         if page is None and response.is_html:
             body = self._parameters.clean_page(response.body, list_cookie_values)
             page = extract_html_page(url, body, response.charset, self.extractor)

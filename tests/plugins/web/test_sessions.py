@@ -1,6 +1,7 @@
 """Cookies, logins, rendering and downloads, against the generated shop and a real Chromium."""
 
 import asyncio
+import gzip
 import secrets
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -109,13 +110,15 @@ async def test_a_parameter_that_selects_content_stays(shop: Shop, values: list[s
     assert [record["url"].partition("sid=")[2] for record in crawl.records[1:]] == values
 
 
-@pytest.mark.parametrize("expiry", ["redirect", "401", "form", "guest"])
+@pytest.mark.parametrize("expiry", ["redirect", "401", "form", "guest", "404", "elsewhere"])
 async def test_an_expired_session_is_renewed(shop: Shop, expiry: str) -> None:
     def answer_guest(request: web.Request) -> web.Response | None:
         if request.path in ("/login", "/robots.txt") or shop.sessions.get(request.cookies.get("session", "")):
             return None
         form = '<form><input name="user"><input name="password" type="password"></form>'
-        return {"401": web.Response(status=401), "form": make_page(form), "guest": make_page("<p>")}.get(expiry)
+        if expiry.isdigit() or expiry == "elsewhere":
+            return web.Response(status=int(expiry) if expiry.isdigit() else 302, headers={"Location": "/"})
+        return {"form": make_page(form), "guest": make_page("<p>")}.get(expiry)
 
     shop.session_requests = 12
     shop.rewrite = lambda text: f'{text}<a href="/account/logout">Leave</a>'
@@ -174,7 +177,6 @@ async def test_each_file_is_downloaded_once(shop: Shop, tmp_path: Path) -> None:
     options: dict[str, Any] = {
         "download": {"fields": ["manual"], "path": "files"},
         "login": build_login(shop),
-        "exclude": ["*.pdf"],
     }
     crawl = await Crawl(shop, tmp_path).run(**options)
     crawl.assert_complete()
@@ -348,3 +350,138 @@ async def test_a_public_page_may_not_use_a_private_address_that_the_node_may_use
         )
     assert ["may not use a private address" in letter.reason for letter in crawl.rejected] == [True]
     assert database.requested_paths == []
+
+
+async def test_a_cookie_keeps_its_quotes(shop: Shop) -> None:
+    def answer(request: web.Request) -> web.Response:
+        response = make_page(f'<a href="/next"></a><p class="sku">{request.headers.get("Cookie", "")}')
+        response.headers["Set-Cookie"] = r'user="2|a\073b="'
+        return response
+
+    intercept_requests(shop, answer)
+    assert [at["sku"] for at in (await Crawl(shop).run(robots=False)).products] == [r'user="2|a\073b="']
+
+
+async def test_links_with_numeric_entities_stay_intact(shop: Shop) -> None:
+    links = '<a href="/a?x=1&#038;y=2"></a><a href="/b?x=1&#038;ref=2&#x26;y&#x3D;3"></a><a href="/c?ref=1"></a>'
+    intercept_requests(shop, lambda _: make_page(links))
+    await Crawl(shop).run(ignore_parameters=["ref"], robots=False)
+    assert sorted(shop.requested_paths) == ["/", "/a?x=1&y=2", "/b?x=1&y=3", "/c"]
+
+
+async def test_single_sign_on_with_an_old_form(shop: Shop) -> None:
+    """The form is in Latin-1, between the rows of a table, and needs a parameter from the site."""
+
+    async def answer_provider(request: web.Request) -> web.Response:
+        if request.method == "POST" and await request.text() == "state=7&user=ada&password=gr%FCn":
+            return make_page(f'<form method=post action="{shop.build_url("/acs")}"><input name=SAMLResponse value=a>')
+        return make_page(f"""<meta charset="iso-8859-1"><table><form method="post"><tr><td><input type="hidden"
+        name="state" value="{request.query.get("state")}"><input name="user"><input name="password"></form></table>""")
+
+    def answer_site(request: web.Request) -> web.Response | None:
+        if request.method == "POST":
+            return web.Response(status=302, headers={"Location": "/", "Set-Cookie": "in=1"})
+        redirect = web.Response(status=302, headers={"Location": provider.build_url("/form?state=7")})
+        return None if "in" in request.cookies else redirect
+
+    async def omit_charset(request: web.Request) -> web.Response:
+        (response := await answer_provider(request)).charset = None
+        return response
+
+    async with serve_shop() as provider:
+        provider.before_request = omit_charset
+        intercept_requests(shop, answer_site)
+        login = {"url": provider.build_url("/form"), "fields": {"user": USER, "password": "grün"}}
+        (await Crawl(shop).run(login=login, robots=False)).assert_complete()
+
+
+async def test_files_are_stored_as_they_are_and_requested_once(shop: Shop, tmp_path: Path) -> None:
+    archive = gzip.compress(b"content")
+
+    def answer(request: web.Request) -> web.Response:
+        if request.path == "/":
+            links = ("/a.gz#1", "/a.gz#2", "/b.zip", "/c.pdf")
+            return make_page("".join(f'<a href="{link}"></a>' for link in links))
+        if request.path == "/c.pdf":
+            return web.Response(status=302, headers={"Location": other.build_url("/c"), "Set-Cookie": "ticket=1"})
+        headers = {"Content-Encoding": "gzip"} if request.path == "/a.gz" else {"Content-Type": "text/html"}
+        return web.Response(body=archive, headers=headers)
+
+    intercept_requests(shop, answer)
+    async with serve_shop() as other:
+        intercept_requests(other, lambda at: web.Response(body=archive) if "ticket" in at.cookies else None)
+        crawl = await Crawl(shop, tmp_path).run(
+            fields={"files": ["a@href"]}, download={"fields": ["files"], "path": "files"}, robots=False
+        )
+    assert [(tmp_path / path).read_bytes() for path in crawl.records[0]["files_path"]] == [archive] * 4
+    assert sorted(shop.requested_paths) == ["/", "/a.gz", "/b.zip", "/c.pdf"]
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_a_cookie_from_a_script_reaches_all_requests(shop: Shop) -> None:
+    def answer(request: web.Request) -> web.Response:
+        if "passed" not in request.cookies:
+            return make_page("<script>document.cookie = 'passed=1'; location.reload()</script>")
+        if request.path == "/missing":
+            return web.Response(status=404)
+        script = "fetch('/missing').then(() => document.querySelector('p').className = 'sku')"
+        text = f'<p class="{request.path[1:]}">Größe 日本</p><a href="/sku"></a><a href="#/cups"></a>'
+        text += f"<script>{script}</script>"
+        return web.Response(body=text.encode(), content_type="text/html")
+
+    intercept_requests(shop, answer)
+    crawl = await Crawl(shop).run(render=["/"], wait_for=".sku", robots=False, timeout=120)
+    assert [record["sku"] for record in crawl.records] == ["Größe 日本"] * 2
+    assert all(any(word in text for text in crawl.warnings) for word in ("/missing answers 404", "routes after a #"))
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_an_application_with_a_token_logs_in_again(shop: Shop) -> None:
+    application = """<body><script>
+    const show = html => document.body.innerHTML = html;
+    if (location.pathname == '/enter' && !localStorage.token) {
+      show('<input id="user"><input id="password" type="password">');
+      onkeydown = event => event.key == 'Enter' && fetch('/token', {method: 'POST', body: password.value})
+        .then(answer => answer.text()).then(token => show(localStorage.token = sessionStorage.token = token));
+    } else fetch(`/data${location.pathname}`, {headers: {Authorization: localStorage.token && sessionStorage.token}})
+      .then(answer => answer.text()).then(show);
+    </script>"""
+
+    def answer(request: web.Request) -> web.Response:
+        if request.path == "/token":
+            shop.logins += 1
+            return web.Response(text=str(shop.logins))
+        if not request.path.startswith("/data"):
+            return make_page(application)
+        if request.headers["Authorization"] != ("1" if request.path == "/data/" else "2"):
+            return web.Response(status=401)
+        return make_page(f'<p class="sku">{request.path}</p><a href="/next"></a>')
+
+    intercept_requests(shop, answer)
+    login = {"url": shop.build_url("/enter"), "fields": {"user": USER, "password": PASSWORD}}
+    crawl = await Crawl(shop).run(render=True, wait_for=".sku", login=login, robots=False, timeout=120)
+    assert [record["sku"] for record in crawl.records] == ["/data/", "/data/next"]
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_the_browser_sends_a_bound_password_to_no_other_host(shop: Shop) -> None:
+    form = '<form action="http://other.invalid/"><input name="user"><input name="password"><button></button></form>'
+    intercept_requests(shop, lambda _: make_page(form))
+    with pytest.raises(Permanent, match="a secret that may not go there"):
+        await Crawl(shop, secrets={PASSWORD: ["127.0.0.1"]}).run(render=True, login=build_login(shop), timeout=120)
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_a_page_of_another_site_cannot_use_the_headers_of_the_task(shop: Shop) -> None:
+    async with serve_shop() as other:
+        script = f"fetch('{shop.build_url('/delete')}').catch(String).then(() => document.body.className = 'sku')"
+        intercept_requests(other, lambda _: make_page(f"<body><script>{script}</script>"))
+        intercept_requests(shop, lambda _: make_page(f'<a href="{other.build_url("/evil")}"></a>'))
+        await Crawl(shop).run(
+            render=["/evil"], wait_for=".sku", hosts=["127.0.0.1"], headers={"X-Key": "k"}, robots=False, timeout=120
+        )
+    assert [(at.path, "X-Key" in at.headers) for at in shop.api.requests] == [("/", True), ("/delete", False)]
