@@ -209,8 +209,19 @@ class CrawlOptions(PluginOptions, kw_only=True):
                     raise InvalidOption(name, "has no effect next to streams", remedy="move it into each stream")
             if not all(self.streams):
                 raise InvalidOption("streams", "a stream needs a name", remedy="[source.streams.products]")
+        if not self.stream:  # after `select_stream`, the fields may belong to another stream
+            self._check_download_fields()
         if self.report_deleted and not all(map(choose_key, self.streams.values() or [self])):
             raise InvalidOption("report_deleted", "needs the fields that identify an item", remedy='key = ["name"]')
+
+    def _check_download_fields(self) -> None:
+        streams: list[StreamOptions | CrawlOptions] = [*self.streams.values()] if self.streams else [self]
+        parts = streams + [stream.detail for stream in streams if stream.detail]
+        if self.download is None or any(part.jsonld for part in parts) or any(stream.table for stream in streams):
+            return
+        known = {"url", *(["links"] if self.links else []), *(name for part in parts for name in part.fields)}
+        if unknown := sorted({*self.download.fields} - known):
+            raise InvalidOption("download", f"there is no field {unknown[0]!r}", allowed=sorted(known))
 
     def _check_browser_options(self) -> None:
         if self.render:

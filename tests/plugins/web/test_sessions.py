@@ -217,6 +217,7 @@ async def test_a_file_that_cannot_be_downloaded_is_a_dead_letter(shop: Shop, tmp
         ({"render": True, "wait_for": "a["}, "no CSS selector"),
         ({"render": ["products"]}, "must begin with /"),
         ({"download": {"fields": ["a"], "path": "ftp://x/y"}}, "does not support"),
+        ({"download": {"fields": ["manual"], "path": "files"}}, "there is no field 'manual'"),
         ({"login": {"url": "/login", "fields": {"a": "b"}}}, "must"),
     ],
 )
