@@ -76,6 +76,7 @@ class BrowserTab:
     async def check_accessibility(self) -> None:
         """Fail on serious findings of axe-core in what is shown. Without `make servers-npm`, nothing is checked."""
         if not AXE_PATH.exists():
+            assert os.environ.get("REQUIRE_ALL", "") in ("", "0"), "needs axe-core: run make servers-npm"
             return
         if not await self.page.evaluate("'axe' in window"):
             await self.page.evaluate(f"() => {{ {AXE_PATH.read_text()} }}")

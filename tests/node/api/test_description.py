@@ -4,6 +4,7 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -92,10 +93,19 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield new_node
 
 
+@pytest.fixture
+def disposable(tmp_path: Path) -> Iterator[RunningNode]:
+    """A node for a request after which it no longer accepts its token."""
+    with closing(RunningNode(tmp_path)) as new_node:
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
+
+
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_request_that_matches_the_openapi_schema_is_accepted(name: str, alone: RunningNode) -> None:
+def test_a_request_that_matches_the_openapi_schema_is_accepted(name: str, request: pytest.FixtureRequest) -> None:
+    alone: RunningNode = request.getfixturevalue("disposable" if name == "rotate_join_key" else "alone")
     method, path, operation = OPERATIONS[name]
-    is_task = re.search("NewTask|TaskFile", json.dumps(operation.get("requestBody")))
+    has_options = re.search("NewTask|TaskFile|Connection", json.dumps(operation.get("requestBody")))
 
     async def send(request: dict[str, Any]) -> tuple[int, str]:
         target = path.format_map({key: value.strip(".") or "x" for key, value in request["path"].items()})
@@ -114,6 +124,8 @@ def test_a_request_that_matches_the_openapi_schema_is_accepted(name: str, alone:
     def check(request: dict[str, Any]) -> None:
         status, text = alone.run(send(request))
         assert status < 500 or status in (503, 507), text
-        assert status not in ((400,) if is_task else (400, 422)), text  # the options of plugins are not described
+        assert status != 401 or name == "rotate_join_key", text
+        may_be_invalid = has_options or "problem:no-node" in text  # no schema has the plugins' rules or the live nodes
+        assert status not in ((400,) if may_be_invalid else (400, 422)), text
 
     check()
