@@ -37,7 +37,8 @@ _HOST_FORMS = [{"type": "string", "pattern": _HOST_NAME}, {"format": "ipv4"}, {"
 
 _Host = Annotated[str, Meta(extra_json_schema={"anyOf": _HOST_FORMS})]
 _NAME = Param(
-    "The name of the secret.", shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_.-]{1,64}$")]
+    "The name of the secret.",
+    shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}$")],
 )
 
 
@@ -55,7 +56,7 @@ class SecretBody(RequestBody):
 
 def _check_secret_name(name: Annotated[str, _NAME], caller: Caller) -> str:
     if not is_valid_secret_name(name):
-        allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
+        allowed = "1 to 64 letters, digits, _ . -, not beginning with . or - and not ending in .hosts or __HOSTS"
         raise build_parameter_error("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
         detail = f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
