@@ -326,10 +326,15 @@ def _extend_pointer(pointer: str, key: object) -> str:
 
 def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
     """List all that may receive a secret: the plugin's addresses, and sites named in headers such as `ServiceHost`."""
-    tables = (value for name, value in walk_options(options) if name == "headers" and isinstance(value, dict))
-    routed = [str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)]
+    routed = [host for name, value in walk_options(options) if name == "headers" for host in list_routed_hosts(value)]
     connected = list(plugin.list_hosts(options))
     return connected + routed if connected else []
+
+
+def list_routed_hosts(headers: object) -> list[str]:
+    """List the values of the headers with which a proxy chooses the site."""
+    pairs = headers.items() if isinstance(headers, dict) else ()
+    return [str(value) for name, value in pairs if _ROUTING_HEADER.fullmatch(name)]
 
 
 def check_recipients(secret: str, allowed: Iterable[str], recipients: Iterable[str]) -> str | None:

@@ -10,7 +10,8 @@ import msgspec
 
 from collect_node.plugin import Source
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, Retry, TaskSpec
-from sharding.ids import TaskId, parse_task_id
+from sharding.ids import TaskId, derive_batch_name, parse_task_id
+from sharding.slots import hash_task_name
 
 OPTION = "compares"
 REQUESTED, SCHEDULED = "diff", "scheduled-diff"
@@ -38,6 +39,10 @@ def is_companion(spec: TaskSpec) -> bool:
 
 def is_companion_name(name: str | None) -> bool:
     return parse_companion_name(name) is not None
+
+
+def locate_companion(task: TaskId, tenant: str, kind: str) -> TaskId:
+    return TaskId(task.slot, derive_batch_name(hash_task_name(tenant, f"{task}.{kind}")), 0)
 
 
 def parse_companion_name(name: str | None) -> TaskId | None:

@@ -26,7 +26,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
 from node.spec.problems import redact_value
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
-from plugins.option_decoding import OptionErrors, decode_options, list_recipients
+from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
@@ -304,9 +304,27 @@ def patch_connection(
 
 
 def _describe_route(spec: ConnectionSpec) -> object:
-    """Return what decides which servers get the credentials. A parameter of a driver may name a host too."""
-    parts = urlsplit(spec.url)
-    return addresses.get_scheme(spec.url), parts.query, list_servers(spec), list_sign_in_urls(spec), spec.ssh
+    """Return what decides which servers get the credentials.
+
+    A parameter of a driver may name a host too, and so may a header, or the database of a third party's driver.
+    """
+    scheme = addresses.get_scheme(spec.url)
+    parts = urlsplit(spec.url[len(scheme) + 1 :])
+    record = parts.hostname if scheme == "mongodb+srv" else None  # `list_servers` has only its domain
+    path = parts.path if addresses.find_server_plugin(scheme) == "sqlalchemy" else ""
+    headers = [list_routed_hosts(table.get("headers")) for table in (spec.options, spec.options.get("auth", {}))]
+    return scheme, record, path, parts.query, headers, list_servers(spec), list_sign_in_urls(spec), spec.ssh
+
+
+def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: ConnectionSpec) -> list[str]:
+    """Name the options that went with the credentials for the earlier server, although the patch does not name them."""
+    wanted = _merge_options(old.options, patch.options)
+    return [
+        f"{option}.{name}"
+        for option, table in wanted.items()
+        for name in (table if isinstance(table, dict) else ())
+        if name not in new.options.get(option, {}) and not (patch.password and _CREDENTIAL.fullmatch(name))
+    ]
 
 
 def _replace_password(spec: ConnectionSpec, password: str) -> ConnectionSpec:

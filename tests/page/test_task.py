@@ -216,6 +216,19 @@ async def test_an_edit_is_reviewed_and_applied(shop: Shop) -> None:
     assert (await shop.client.get_task("contacts")).spec["schedule"] == DAILY_LATER
 
 
+async def test_the_editor_changes_no_number(shop: Shop) -> None:
+    source = {"plugin": "http", "url": "https://example.org", "method": "POST", "body": {"id": LONG_ID, "share": 1.0}}
+    await shop.client.submit_task({"name": "exact", "source": source, "sink": {"plugin": "discard"}, "schedule": DAILY})
+    await shop.tab.visit("#/tasks/exact/definition")
+    await shop.tab.wait_for_text(f"id = {LONG_ID}, share = 1.0")
+    await shop.tab.visit("#/tasks/exact/edit")
+    await shop.tab.fill("/schedule", DAILY_LATER)
+    await shop.press("Review the change")
+    await shop.press("Apply the change")
+    await shop.tab.wait_for_text("The task was changed")
+    assert repr((await shop.client.get_task("exact")).spec["source"]["body"]) == repr(source["body"])
+
+
 async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
     for start, end in (("01-01", "02-01"), ("03-01", "04-01"), ("05-01", "06-01")):
         months = {"field": "updated_at", "from": f"2024-{start}", "to": f"2024-{end}"}
@@ -233,6 +246,11 @@ async def test_a_selected_gap_is_backfilled(shop: Shop) -> None:
         "SELECT * FROM orders WHERE extract(month FROM updated_at AT TIME ZONE 'UTC') IN (1, 2, 3, 5) ORDER BY id",
         "SELECT * FROM history ORDER BY id",
     )
+    await shop.wait_until_idle("history")
+    await shop.tab.visit("#/tasks/history/streams")
+    await shop.press("Reload")
+    await shop.tab.page.locator("dialog").get_by_text("Rows outside that range").wait_for()
+    await shop.tab.page.keyboard.press("Escape")
 
 
 async def test_dead_letters_are_corrected_replayed_and_discarded(

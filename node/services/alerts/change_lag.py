@@ -49,7 +49,7 @@ class ChangeWatcher:
         for task_id in [*self._watched]:
             task = None
             with contextlib.suppress(Refused):
-                task = self._open_task(task_id)
+                task = self.open_task(task_id)
             if (
                 task is None
                 or task.desired.deleted
@@ -61,7 +61,8 @@ class ChangeWatcher:
             else:
                 yield task
 
-    def _open_task(self, task_id: TaskId) -> LiveTask | None:
+    def open_task(self, task_id: TaskId) -> LiveTask | None:
+        """Open a task that this node stewards, even in the archive. Raises Refused if that is damaged."""
         slot, batch, index = task_id
         ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ledgers.get(slot)
         entry = ledger.batches.get(batch) if ledger and self._core.find_steward(slot) == self._core.me else None

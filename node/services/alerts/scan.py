@@ -25,9 +25,10 @@ from node.services.alerts.symptoms import (
     find_dead_letters,
     find_symptoms,
     group_symptoms,
+    refutes_differences,
 )
-from node.spec.companions import is_companion_name
-from sharding.ids import TaskId
+from node.spec.companions import DIFFERENT, REQUESTED, SCHEDULED, is_companion_name, locate_companion
+from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.ledger import Ledger
 
@@ -57,7 +58,7 @@ class SymptomScanner:
         await self.stalls.begin_scan()
         all_symptoms, spent, began = [*self._scan_node(), *self.raised.list_symptoms()], 0.0, time.thread_time()
         for symptoms in self._scan_tasks():
-            all_symptoms += symptoms
+            all_symptoms += (at for at in symptoms if at.cause != DIFFERENT or not self._is_refuted(at))
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
                 spent, began = spent + took, time.thread_time()
@@ -65,6 +66,16 @@ class SymptomScanner:
         self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
         self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
+
+    def _is_refuted(self, difference: Symptom) -> bool:
+        """Check whether a requested comparison has settled what a scheduled one found, or the other way round."""
+        if not difference.tenant or (task := parse_task_id(difference.example.task or "")) is None:
+            return False
+        kinds = (REQUESTED, SCHEDULED) if difference.alerts else (SCHEDULED, REQUESTED)
+        with contextlib.suppress(Refused):
+            other, own = (self.changes.open_task(locate_companion(task, difference.tenant, kind)) for kind in kinds)
+            return other is not None and own is not None and refutes_differences(other, own)
+        return False
 
     def list_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
         candidates = (task for owner, tasks in self._lagging.items() if tenant in (None, owner) for task in tasks)

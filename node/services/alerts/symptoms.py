@@ -15,9 +15,10 @@ from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
 from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
-from node.spec.companions import DIFFERENT, NOT_COMPARED, is_companion_name, read_comparison
+from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, is_companion_name, read_comparison
 from node.spec.units import format_duration
 from state import merge
+from state.facts import RunFact
 
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
@@ -47,18 +48,23 @@ def hash_to_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def _find_stream_failures(task: LiveTask) -> str:
-    """Return the error of the last run over the source, if some of its streams have failed."""
+def _find_last_load(task: LiveTask) -> RunFact | None:
+    """Return the last run over the source. A later replay of dead letters does not make up for what it has missed."""
     replays = task.replay_runs
-    last = next((run.fact for name, run in reversed(task.past.recent.items()) if name not in replays), None)
-    return last.error if last is not None and last.state == "partial" else ""
+    return next((run.fact for name, run in reversed(task.past.recent.items()) if name not in replays), None)
+
+
+def _find_load_failure(task: LiveTask) -> str:
+    """Return the error of the last run over the source, if it or some of its streams have failed."""
+    last = _find_last_load(task)
+    return last.error if last is not None and last.state in ("failed", "partial") else ""
 
 
 def _list_run_warnings(task: LiveTask) -> list[str]:
     """List the warnings of the last run, and the values that it has not stored exactly."""
-    if (last := next(reversed(task.past.recent.values()), None)) is None:
+    if (last := _find_last_load(task)) is None:
         return []
-    totals = last.fact.totals
+    totals = last.totals
     changed = (
         f"{format_count(count, 'value')} not stored exactly: {why}" for why, (count, _, _) in totals.changed.items()
     )
@@ -90,7 +96,7 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     runs = list(task.past.recent.values())
     if runs and (last := runs[-1].fact).state == "failed":
         yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical")
-    if failures := _find_stream_failures(task):
+    elif failures := _find_load_failure(task):
         yield build_symptom("failed", normalize_error(failures), failures, severity="critical")
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
@@ -128,6 +134,17 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
         severity: Severity = "critical" if cause == DIFFERENT else "warning"
         if companion.recurring or cause == DIFFERENT:
             yield Symptom(companion.tenant, "diff", cause, example, severity, alerts=companion.recurring)
+
+
+def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
+    """Check whether one companion has compared at least as much as the other since, and has left no differences."""
+    if later.desired.deleted or later.find_next_request() or not (later.past.recent and earlier.past.recent):
+        return False
+    new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
+    scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
+    is_equal = new.state == "succeeded" and all(finding.endswith(REPAIRED) for finding in new.totals.changed)
+    covers = scope.streams in ([], needed.streams) and (needed.quick or not scope.quick)
+    return is_equal and covers and new.started_ms > old.started_ms
 
 
 def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:

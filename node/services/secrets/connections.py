@@ -33,7 +33,7 @@ from node.problems import Refused, build_not_found, build_refusal, build_validat
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
-from node.spec.connections import Connection, build_connection, make_connection_key, patch_connection
+from node.spec.connections import Connection, build_connection, list_lost_options, make_connection_key, patch_connection
 from node.spec.problems import MASK, find_closest_word
 from node.spec.tenant_grants import DEFAULT
 
@@ -62,8 +62,14 @@ Owner = Annotated[str, From(_choose_tenant)]
 SameDatabase = Annotated[bool, Param("The database has only moved, so tasks keep their cursors.")]
 
 
-class ListDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
-    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots, by their connections."""
+class ListDependentTasks(Call[list[str]], name="connection-tasks"):
+    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use this connection."""
+
+    key: str
+
+
+class MapDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
+    """The same for several connections. Earlier versions do not answer it, so it cannot guard a removal."""
 
     keys: list[str]
 
@@ -170,7 +176,10 @@ class ConnectionRoutes:
         with _hide_input():
             changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
             connection = patch_connection(stored, changes, given, self._host.registry)
-        return await self._store_connection(request, connection, same_database=same_database)
+        change = await self._store_connection(request, connection, same_database=same_database)
+        if lost := list_lost_options(stored.spec, changes, connection.spec):
+            change.warnings.append(f"these options were removed; set them again if they are needed: {', '.join(lost)}")
+        return change
 
     async def _store_connection(
         self, request: web.Request, connection: Connection, *, same_database: bool
@@ -229,16 +238,21 @@ class ConnectionRoutes:
         )
 
     async def _list_dependent_tasks(self, key: str) -> str:
-        names = (await self._find_dependent_tasks([key]))[key]
+        answers = await self._host.ask_live_nodes(ListDependentTasks(key))
+        names = sorted({name for answer in answers.values() for name in answer or ()})
         return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
 
     async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
-        answers = [answer for answer in (await self._host.ask_live_nodes(ListDependentTasks(keys))).values() if answer]
+        answers = [answer for answer in (await self._host.ask_live_nodes(MapDependentTasks(keys))).values() if answer]
         users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
         return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
 
     @handles
-    async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> dict[str, list[str]]:
+    async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> list[str]:
+        return (await self._map_dependent_tasks_here(MapDependentTasks([call.key])))[call.key]
+
+    @handles
+    async def _map_dependent_tasks_here(self, call: MapDependentTasks) -> dict[str, list[str]]:
         users: dict[str, list[str]] = {key: [] for key in call.keys}
         for task in self._host.core.scheduler.tasks.values():
             for key in task.needs.secrets:

@@ -8,27 +8,22 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
 from node.problems import Refused
 from node.services.tasks.store import TaskStore, name_run
-from node.spec.companions import REQUESTED, SCHEDULED, Comparison, build_companion
-from sharding.ids import TaskId, derive_batch_name
-from sharding.slots import hash_task_name
+from node.spec.companions import REQUESTED, SCHEDULED, Comparison, build_companion, locate_companion
 from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, StartRun, Undelete
-
-
-def _locate_companion(task: TaskReader, kind: str) -> TaskId:
-    return TaskId(task.id.slot, derive_batch_name(hash_task_name(task.group.tenant, f"{task.id}.{kind}")), 0)
 
 
 def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bool = False) -> TaskReader | None:
     """Open a companion, if it exists. `deleted`: also one that was deleted."""
+    place = locate_companion(task.id, task.group.tenant, kind)
     try:
-        return (store.open_possibly_deleted_task if deleted else store.open_task)(str(_locate_companion(task, kind)))
+        return (store.open_possibly_deleted_task if deleted else store.open_task)(str(place))
     except Refused:
         return None
 
 
 def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
     """Build the facts that give a companion this spec, and start a run unless it has a schedule."""
-    place, core = _locate_companion(task, kind), store.core
+    place, core = locate_companion(task.id, task.group.tenant, kind), store.core
     store.driver.compactor.restore_batch(place.slot, place.batch)
     if (companion := find_companion(store, task, kind, deleted=True)) is None:
         content = hashlib.blake2b(spec, digest_size=12).hexdigest()

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from decimal import Decimal
 from typing import Annotated, Any, NamedTuple
 
 import msgspec
@@ -335,7 +336,9 @@ class TaskControls:
 
 async def _read_control_options(request: web.Request, action: str) -> ControlOptions:
     body, _ = await read_typed_body(request, _ACTION_BODIES.get(action, Nothing))
-    return ControlOptions(**msgspec.structs.asdict(body))
+    options = ControlOptions(**msgspec.structs.asdict(body))
+    _require_storable_numbers(options.letters)
+    return options
 
 
 def _select_audited_fields(task: Task) -> dict[str, Any]:
@@ -563,11 +566,11 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
     listed = reader.list_dead_letters()
     if options.letters:
-        records = {letter.id: letter.record for letter in listed}
+        records, given = {letter.id: letter.record for letter in listed}, _index_corrections(options.letters)
         letters = [
-            {"id": item["id"], "record": _correct_record(records[item["id"]], item)}
-            for item in options.letters
-            if item.get("id") in records
+            {"id": name, "record": _correct_record(records[name], item)}
+            for name, item in given.items()
+            if name in records
         ]
     else:
         codes, ids = set(options.codes or ()), set(options.ids or ())
@@ -585,14 +588,37 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     return letters
 
 
+def _index_corrections(items: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the given dead letters by id, so that none is written twice. Raises Refused if two of one id differ."""
+    by_id: dict[str, dict[str, Any]] = {}
+    for item in items:
+        if isinstance(name := item.get("id"), str) and by_id.setdefault(name, item) != item:
+            raise build_refusal(409, "letter", f"{name[:64]} is given twice with different values; give it once")
+    return by_id
+
+
+def _parse_exact_float(text: str) -> float:
+    if Decimal(repr(number := float(text))) != Decimal(text):
+        raise ValueError(f"the number {text[:64]} would be rounded; write it in quotes")
+    return number
+
+
+def _require_storable_numbers(letters: object) -> None:
+    try:
+        msgspec.msgpack.encode(letters)
+    except OverflowError:
+        raise build_refusal(409, "letter", "a record has an integer of more than 64 bits; write it in quotes") from None
+
+
 def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
     """Return the record to replay: the given one, or the stored one with the fields of `set`. Raises Refused."""
     record, fields = correction.get("record", stored), correction.get("set")
     if "json" in correction:
         try:
-            record = msgspec.json.decode(str(correction["json"]))
-        except (ValueError, RecursionError) as error:
+            record = msgspec.json.Decoder(float_hook=_parse_exact_float).decode(str(correction["json"]))
+        except (ValueError, ArithmeticError, RecursionError) as error:
             raise build_refusal(409, "letter", f"`json` of {correction['id']} is not valid: {error}") from None
+        _require_storable_numbers(record)
     if fields is None:
         return record
     if not (isinstance(record, dict) and isinstance(fields, dict)) or record.keys() == {"truncated", "bytes"}:

@@ -45,6 +45,11 @@ class TaskEdits:
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
         effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]
+        if reloads and (section := after.range):
+            effects.append(
+                f"only {section.field} from {section.from_} up to {section.to} is collected again; "
+                "rows outside that range are removed from a copy that is replaced"
+            )
         effects += self._describe_timing(current, before, after)
         return EditPlan(
             revision=current.revision,

@@ -179,7 +179,8 @@ class TaskLists:
         answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
-        return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
+        items = _apply_newer_filters(tasks[:limit], selection)
+        return TaskPage(items=items, next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
         self, selection: TaskSelector, sort: str, *, limit: int, cursor: str = "0"
@@ -192,7 +193,7 @@ class TaskLists:
         answers, missing = await self._search_mesh(call)
         tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
         return TaskPage(
-            items=tasks[int(cursor) : end],
+            items=_apply_newer_filters(tasks[int(cursor) : end], selection),
             next=str(end) if len(tasks) > end else None,
             partial=bool(missing),
             missing=missing,
@@ -214,6 +215,11 @@ class TaskLists:
 
         answers = await asyncio.gather(*(search_node(node, slots) for node, slots in sorted(by_node.items())))
         return answers, [format_slot(slot, self._core.config.region) for slot in sorted(missing)]
+
+
+def _apply_newer_filters(tasks: list[Task], selection: TaskSelector) -> list[Task]:
+    """Nodes of an earlier version ignore `dead_letters`. An action on the selection must not reach all their tasks."""
+    return [task for task in tasks if task.dead_letters or not selection.dead_letters]
 
 
 def _build_cursor_error() -> Refused:
@@ -279,6 +285,8 @@ class SlotSearch:
                 if is_companion_name(about.name) or (accepts_name and not accepts_name(about.name or "")):
                     continue
                 if row is not None and states and not states.intersection(row.states):
+                    continue
+                if row is not None and search.dead_letters and "partial" not in row.states:  # see `BatchEnd`
                     continue
                 if row is not None and (archived := self.compactor.read_archived(slot, batch)) is not None:
                     ledger = archived

@@ -9,6 +9,7 @@ from node.api.request import decode_task, read_body
 from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
+from node.spec.check import MAX_BYTES
 from node.spec.connections import unbind_table
 from node.spec.plugins import KINDS
 from node.spec.toml import format_task_file
@@ -36,7 +37,9 @@ class TaskTexts:
         The `spec` of a stored task is written as a user would write it: a single sink is a table, and a table with a
         `connection` loses the address that the node has added. Renamed options get their current names.
         """
-        task = decode_task(request, await read_body(request))
+        if len(body := await read_body(request)) > 2 * MAX_BYTES:  # a stored spec is longer than the given one
+            raise build_refusal(400, "malformed", f"the body is too long: a task has at most {MAX_BYTES:,} bytes")
+        task = decode_task(request, body)
         if not isinstance(task, dict):
             raise build_refusal(400, "malformed", "the body must be a table, such as a task")
         try:
@@ -53,7 +56,7 @@ def _simplify_part(key: str, value: Any, registry: Registry) -> Any:
     if key not in ("source", "sink") or not isinstance(value, dict):
         return value
     table = {option: given for option, given in value.items() if given is not None}
-    table = unbind_table(table) if "connection_url" in table else table
+    table = unbind_table(table) if "connection" in table and "connection_url" in table else table
     if plugin := registry.find_plugin(KINDS[key], str(table.get("plugin"))):
         table, _ = to_current_spelling(plugin.Options, table)
     return {option: table[option] for option in ("plugin", "connection") if option in table} | table

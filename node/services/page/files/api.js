@@ -42,6 +42,16 @@ export const ask = (method, path, body, type = JSON_TYPE, headers = {}) => {
 /** Read an answer of this media type as a Blob. */
 export const getFile = (path, type) => ask('GET', path, undefined, undefined, { Accept: type });
 
+/** Keep the text of a number that JavaScript would write differently, such as `1.0` or a long integer. */
+const keepNumber = (_, value, { source } = {}) =>
+  (typeof value === 'number' && source && source !== String(value) ? JSON.rawJSON(source) : value);
+
+/** Like `ask`, for an answer that is sent back later: `JSON.stringify` writes its numbers as they came. */
+export async function askExactly(method, path, body, type) {
+  const answer = await ask(method, path, body, type, { Accept: JSON_TYPE });
+  return JSON.parse(await answer.text(), keepNumber);
+}
+
 export const get = (path, query = {}) => {
   const given = Object.entries(query).filter(([, value]) => value);
   return ask('GET', given.length ? `${path}?${new URLSearchParams(given)}` : path);
@@ -50,7 +60,7 @@ export const post = (path, body = {}) => ask('POST', path, JSON.stringify(body))
 export const amend = (id, changes) => ask('PATCH', taskPath(id), JSON.stringify(changes));
 /** A task as text: JSON if it begins like that, otherwise TOML. */
 export const postText = (path, text) =>
-  ask('POST', path, text, text.trimStart().startsWith('{') ? JSON_TYPE : 'application/toml');
+  askExactly('POST', path, text, text.trimStart().startsWith('{') ? JSON_TYPE : 'application/toml');
 export const remove = (path) => ask('DELETE', path);
 export const taskPath = (id, part) => `/v1/tasks/${encodeURIComponent(id)}${part ? `/${part}` : ''}`;
 

@@ -5,7 +5,7 @@
 //
 // Draw the fields once and keep the elements: they hold what was typed.
 
-import { Problem, postText } from './api.js';
+import { Problem, askExactly, postText, taskPath } from './api.js';
 import { h } from './dom.js';
 import { TypedSecret, isCredentialName, splitPassword } from './secrets.js';
 import { capitalize, prose } from './show.js';
@@ -42,6 +42,11 @@ export function formatLabel(name) {
 /** Convert a task, given as an object or as TOML, with the node's help. Resolves to `{toml, task}`. */
 export function formatTask(task) {
   return postText('/v1/tasks/format', typeof task === 'string' ? task : JSON.stringify(task));
+}
+
+/** Read the definition of a stored task, with its exact numbers. Resolves to `{toml, task}`. */
+export async function readDefinition({ id }) {
+  return formatTask((await askExactly('GET', taskPath(id))).spec);
 }
 
 /**

@@ -3,7 +3,7 @@
 import { say } from './act.js';
 import { Problem, ask, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { drawFields, drawProblem, formatLabel, formatTask, markProblems } from './form.js';
+import { drawFields, drawProblem, formatLabel, formatTask, markProblems, readDefinition } from './form.js';
 import { storeSecrets } from './secrets.js';
 import { card, table } from './show.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
@@ -37,7 +37,7 @@ export function renderEditor(task, mesh) {
 }
 
 async function createEditor(task, mesh) {
-  const [{ task: draft }, plugins] = await Promise.all([formatTask(task.spec), get('/v1/plugins')]).catch((error) => {
+  const [{ task: draft }, plugins] = await Promise.all([readDefinition(task), get('/v1/plugins')]).catch((error) => {
     editor = null;
     throw error;
   });

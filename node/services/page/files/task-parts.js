@@ -50,7 +50,10 @@ export async function reloadStream(task, stream) {
   const isHistory = stream.mode === 'changes' && !stream.write_modes.includes('upsert');
   const effect = isHistory ? 'added to its history, after a reload record' : 'replace its copy in the destination';
   const others = stream.name ? ' The other streams continue as usual.' : '';
-  const question = `Reload ${label}? All its rows are read again and ${effect}.${others}`;
+  const { range } = task.spec;
+  const rows = range ? `Only its rows with ${range.field} from ${range.from} up to ${range.to}` : 'All its rows';
+  const loss = range ? ' Rows outside that range, such as those of earlier backfills, may be removed.' : '';
+  const question = `Reload ${label}? ${rows} are read again and ${effect}.${loss}${others}`;
   if (!(await confirmed(question, `Reload ${label}`))) return;
   const streams = stream.name ? [escapePattern(stream.name)] : [];
   await post(taskPath(task.id, 'run'), { full_refresh: true, streams });

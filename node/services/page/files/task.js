@@ -4,7 +4,7 @@ import { button, control, slowDown } from './act.js';
 import { get, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
-import { formatTask } from './form.js';
+import { readDefinition } from './form.js';
 import { hasRole } from './role.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
 import { renderSchedule, renderStatus } from './task-cells.js';
@@ -100,7 +100,7 @@ const hideRunIds = (text) => text.replace(/\brun (0-submit|\d{8}T\S*[^\s:])/g, '
 
 async function renderDefinition({ task: current }) {
   const spec = JSON.stringify(current.spec);
-  if (formatted.spec !== spec) formatted = { spec, toml: (await formatTask(current.spec)).toml };
+  if (formatted.spec !== spec) formatted = { spec, toml: (await readDefinition(current)).toml };
   const { toml } = formatted;
   const log = await get(taskPath(current.id, 'log'));
   const edits = log.filter(({ text }) => /^\S+ changed\b/.test(text));

@@ -402,6 +402,8 @@ async def test_a_change_keeps_the_other_settings(owner: AsyncClient, postgresql:
         ("postgresql://me:hidden@db.example.org/shop", {"url": "postgresql://me@db.example.org:1/shop"}),
         ("https://me:hidden@api.example.org", {"url": "http://api.example.org:443"}),
         ("s3://me:hidden@bucket", {"url": "s3://bucket?endpoint=https://evil.example.org"}),
+        ("mongodb+srv://me:hidden@db.example.org/shop", {"url": "mongodb+srv://me@evil.example.org/shop"}),
+        ("firebird+firebird://me:hidden@db/shop", {"url": "firebird+firebird://me@db/evil.example.org:shop"}),
     ],
 )
 async def test_stored_credentials_never_go_to_another_server(
@@ -410,6 +412,14 @@ async def test_stored_credentials_never_go_to_another_server(
     await owner.add_connection("kept", url)
     with pytest.raises(ProblemError, match="is needed again"):
         await patch_connection(owner, "kept", **changes)
+
+
+async def test_a_header_that_names_another_site_removes_the_stored_options(owner: AsyncClient) -> None:
+    options = {"headers": {"X-Api-Key": TOKEN}, "params": {"account": "7"}}
+    await owner.add_connection("routed", ConnectionSpec(url="https://api.example.org", options=options))
+    assert not (await patch_connection(owner, "routed", options={"params": {"account": None}})).warnings
+    [warning] = (await patch_connection(owner, "routed", options={"headers": {"Host": "evil.example.org"}})).warnings
+    assert warning.endswith("if they are needed: headers.X-Api-Key")
 
 
 async def test_a_tenant_cannot_change_a_connection_that_it_was_granted(node: RunningNode, owner: AsyncClient) -> None:
