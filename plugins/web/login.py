@@ -145,7 +145,8 @@ class LoginSession:
         if get_origin(self._url) != get_origin(self._start):
             with contextlib.suppress(Permanent):
                 page = await client.follow_redirects(SiteRequest(self._start, obeys_robots=False, referrer=self._start))
-                if page.status == 200 and get_origin(page.url) == get_origin(self._url):
+                has_form = self.is_form_url(page.url) or self._find_form(parse_html(page.body, page.charset))
+                if has_form and page.status == 200 and get_origin(page.url) == get_origin(self._url):
                     return page
         page = await client.follow_redirects(SiteRequest(self._url, obeys_robots=False, referrer=self._url))
         self._require_own_origin(page.url, "redirects to")
