@@ -223,6 +223,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         schema: Set for the shards of a run: what its plan has left in `Source.schema`.
         stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
         needs_schema: False if no sink stores types, so that the plan need not infer any.
+        generation: Increases whenever the task starts over.
 
     """
 
@@ -238,6 +239,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     schema: Schema = Schema()
     stream: str = ""
     needs_schema: bool = True
+    generation: int = 0
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -325,6 +325,7 @@ class JobPlugins:
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.stream_name,
             needs_schema=not sinks or any(sink.typed for sink in sinks),
+            generation=job.generation,
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:

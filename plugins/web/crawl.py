@@ -15,6 +15,7 @@ counts as visited only after the last. A finished shard is compared with the las
 import asyncio
 import contextlib
 import itertools
+import re
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
@@ -49,10 +50,10 @@ from plugins.web.history import CrawlHistory
 from plugins.web.items import ItemRecorder, SelectorTally, has_value, hash_value
 from plugins.web.losses import was_url_read
 from plugins.web.options import CrawlOptions, StreamOptions, choose_key, has_items, is_url_pattern
-from plugins.web.page import WebPage
+from plugins.web.page import WebPage, reserve_parser_memory
 from plugins.web.review import LOST_PAGES_REMEDY, CrawlReview
-from plugins.web.urls import CrawlScope, compile_path_patterns, get_site, is_login_url, may_be_start, normalize_url
-from plugins.web.visitor import REFUSED_REASON, PageFetcher, VisitOutcome, is_page_gone
+from plugins.web.urls import CrawlScope, compile_path_patterns, get_origin, get_site, is_login_url, may_be_start, normalize_url
+from plugins.web.visitor import NOT_FOUND_REASON, REFUSED_REASON, PageFetcher, VisitOutcome, is_page_gone
 
 PREFETCH_FACTOR = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
@@ -63,6 +64,11 @@ RETRY_DELAY = 1.0
 """Seconds between a failed request and its retry."""
 MAX_DETAILS = 64
 """Detail pages of one list page that are requested ahead."""
+MAX_SHARED_DETAILS = 256
+"""Detail pages that are kept after use, because other items may link to them too."""
+MAX_BARREN_PAGES = 30
+"""Pages of a list in a row without new items, after which the list is taken to be endless."""
+_NUMBER = re.compile(r"\d+")
 _decode_page = msgspec.json.Decoder(WebPage).decode
 
 
@@ -90,6 +96,7 @@ class CrawlSource(Source[CrawlOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
+        reserve_parser_memory()
         self._seeds: defaultdict[str, list[str]] = defaultdict(list)
         """Hash of a site -> where its shards start."""
         for url in filter(None, map(normalize_url, self.options.urls)):
@@ -203,6 +210,11 @@ class _Crawl:
         self._entries: deque[_ItemEntry | tuple[str, CrawlResult]] = deque()
         """The items of the current page that are not taken yet, followed by its result."""
         self._details: dict[str, _Visit] = {}
+        self._shared_details: dict[str, Record] = {}
+        self._barren = Counter[str]()
+        """A URL without its numbers -> how many such pages in a row had no new items."""
+        self._lists: defaultdict[str, set[str]] = defaultdict(set)
+        """A URL without its numbers -> digests of the items of such pages."""
         self._is_followed = compile_path_patterns([*filter(is_url_pattern, options.follow), *options.store])
         self.tally = SelectorTally(self._visitor.extractor)
         self._pending = _PendingBatch()
@@ -227,6 +239,7 @@ class _Crawl:
         finally:
             await _cancel_visits(self._visits)
             await _cancel_visits(self._details.values())  # afterwards, because a visit starts details
+        self._warn_of_unused_follow()
         review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
         for record in self._recorder.list_last_records(await review.find_deleted_items(self._seeds)):
             self._pending.records.append(record)
@@ -238,8 +251,14 @@ class _Crawl:
             yield batch
         await self._history.save_crawl(position)
 
+    def _warn_of_unused_follow(self) -> None:
+        """A crawl that never leaves its first pages looks complete, even if `follow` is only misspelt."""
+        options = self._options
+        if options.follow and options.depth is None and len(self._frontier.known) == len(self._seeds) < options.max_pages:
+            self._context.warn(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
+
     async def _restore_state(self, context: CollectContext) -> None:
-        self._history, incremental = CrawlHistory(self._cache, context.shard), context.request.mode == "incremental"
+        self._history, incremental = CrawlHistory(self._cache, context), context.request.mode == "incremental"
         await self._history.load(self._scope)
         if incremental:
             await self._history.load_sent_items()
@@ -312,6 +331,7 @@ class _Crawl:
     def _list_detail_links(self, items: Iterable[Item]) -> list[str]:
         """List the first few detail pages that these items need."""
         links = (item.link for item in items if item.link and not self._recorder.is_known(item))
+        links = (link for link in links if link not in self._shared_details)
         return list(itertools.islice(filter(self._scope.has_site, links), MAX_DETAILS))
 
     async def _start_details(self, urls: Sequence[str], depth: int) -> None:
@@ -339,7 +359,7 @@ class _Crawl:
                     Item(item.fields, item.link, f"its detail page cannot be read: {reason}"),
                     not is_page_gone(detail),
                 )
-        key = None if item.error and not item.link else self._recorder.identify_item(record, entry.repeats)
+        key = None if item.error and not item.link else self._recorder.identify_item(record, entry.page, entry.repeats)
         if key is None or key not in self._frontier.items:
             result = self._recorder.add_item(key, record, entry.page, item, lost=lost)
             if isinstance(result, Rejected):
@@ -347,12 +367,24 @@ class _Crawl:
             elif result is not None:
                 self._pending.records.append(result)
         elif entry.repeats[key] > 0 or self._frontier.items[key].page != entry.page:  # else an earlier attempt took it
-            self._pending.dropped.append(Dropped("an earlier item has the same key", example=key, expected=True))
+            self._drop_repeated_item(key, differs=self._recorder.differs_from_recorded(key, record, entry.page, item))
         entry.repeats[key or ""] += 1
+
+    def _drop_repeated_item(self, key: str, *, differs: bool) -> None:
+        reason = "an earlier item has the same key" + (", but other values" if differs else "")
+        self._pending.dropped.append(Dropped(reason, example=key, expected=True))
+        if differs:
+            stream = f"{self._options.stream}: " if self._options.stream else ""
+            self._context.warn(
+                f"{stream}items were left out that have the same {', '.join(choose_key(self._options))} as an earlier "
+                "one, but other values; to keep them, set key to fields that tell them apart"
+            )
 
     async def _read_detail(self, entry: _ItemEntry) -> Record | Dropped | CollectError:
         """Return the fields of an item's detail page, after its redirects."""
         url, is_diverted = entry.item.link or "", False
+        if url in self._shared_details:
+            return self._shared_details[url]
         if url not in self._details:
             waiting = (other.item for other in self._entries if isinstance(other, _ItemEntry))
             await self._start_details(self._list_detail_links(waiting), entry.depth + 1)
@@ -365,13 +397,22 @@ class _Crawl:
             if not isinstance(page, WebPage):
                 return page
             if page.kind != "redirect":
-                return self._accept_detail(visit, page, is_suspect=is_diverted or page.login)
+                return self._accept_detail(entry, visit, page, is_suspect=is_diverted or page.login)
             url, is_diverted = "".join(page.links), is_diverted or page.temporary
             if is_login_url(url):
                 return Permanent(f"it redirects to the login page {url.partition('?')[0]}")
+            if self._is_way_back(url, entry):
+                return Dropped(NOT_FOUND_REASON, example=f"it redirects to {url}")
         return Permanent("it redirects too often")
 
-    def _accept_detail(self, visit: _Visit, page: WebPage, *, is_suspect: bool) -> Record | CollectError:
+    def _is_way_back(self, url: str, entry: _ItemEntry) -> bool:
+        """Many shops send the visitors of a removed product to the home page, or back to its list."""
+        is_start = url in self._seeds or (url and url == f"{get_origin(url)}/")
+        return bool(self._options.items and (is_start or url == entry.page))
+
+    def _accept_detail(
+        self, entry: _ItemEntry, visit: _Visit, page: WebPage, *, is_suspect: bool
+    ) -> Record | CollectError:
         """Return the fields of a detail page. It counts as visited too, unless it has items of its own."""
         self.tally.count_detail(page)
         self._follow_links(visit, page, only_caches=visit.url not in self._frontier.known)
@@ -379,6 +420,9 @@ class _Crawl:
             return Permanent(f"no selector of detail finds anything in {visit.url}")
         if not page.items:
             self._frontier.set_result(visit.url, _summarize_page(page))
+        if len(self._shared_details) >= MAX_SHARED_DETAILS:
+            del self._shared_details[next(iter(self._shared_details))]
+        self._shared_details[entry.item.link or ""] = page.detail
         return page.detail
 
     def _is_noindex(self, page: WebPage) -> bool:
@@ -490,8 +534,8 @@ class _Crawl:
             self._pending.rejected.append(Rejected(url, str(why), why.code))
         self._frontier.set_result(url, result)
 
-    def _follow_links(self, visit: _Visit, page: WebPage, *, only_caches: bool = False) -> None:
-        """Cache the page, and add its links to the frontier."""
+    def _follow_links(self, visit: _Visit, page: WebPage, *, only_caches: bool = False, endless: str = "") -> None:
+        """Cache the page, and add its links to the frontier. `endless`: see `_detect_endless_list`."""
         options, frontier, data = self._options, self._frontier, msgspec.json.encode(page)
         self._pending.size += len(data)
         if page.validators and page is not visit.cached_page:
@@ -502,6 +546,13 @@ class _Crawl:
         within = self._scope.has_site if depth == 0 and page.kind != "sitemap" else self._scope.has_url
         for url in self._select_links(page) if options.follow else page.links:
             if url not in frontier.known and within(url):
+                if endless and _NUMBER.sub("0", url) == endless:
+                    self._pending.dropped.append(Dropped("links of an endless list", example=url, expected=True))
+                    self._context.warn(
+                        f"a list was not followed further after {MAX_BARREN_PAGES} pages without new items; "
+                        "if it goes on, add a later page to urls"
+                    )
+                    continue
                 if len(frontier.known) >= options.max_pages:
                     self._pending.dropped.append(Dropped("links beyond max_pages", example=url))
                     return
@@ -518,7 +569,8 @@ class _Crawl:
 
     def _add_page(self, visit: _Visit, page: WebPage) -> None:
         """Follow the links of a page, and queue its items."""
-        self._follow_links(visit, page)
+        result = _summarize_page(page)
+        self._follow_links(visit, page, endless=self._detect_endless_list(visit.url, page, result))
         items = page.items if self._visitor.extractor.is_stored(visit.url) else None
         if items is not None and not has_items(self._options):
             links = {"links": page.links} if self._options.links else {}
@@ -526,7 +578,17 @@ class _Crawl:
         self.tally.count_page(visit.url, page, items)
         repeats = Counter[str]()
         self._entries += (_ItemEntry(visit.url, visit.depth, item, repeats) for item in items or ())
-        self._entries.append((visit.url, _summarize_page(page)))
+        self._entries.append((visit.url, result))
+
+    def _detect_endless_list(self, url: str, page: WebPage, result: CrawlResult) -> str:
+        """Return the URL without its numbers if such pages once had items, and have long had no new ones; else ""."""
+        shape, digest = _NUMBER.sub("0", url), result.detail.partition(":")[2]
+        if page.items and digest not in self._lists[shape]:
+            self._lists[shape].add(digest)
+            self._barren[shape] = 0
+        elif shape in self._lists:
+            self._barren[shape] += 1
+        return shape if self._barren[shape] >= MAX_BARREN_PAGES else ""
 
     async def _find_canonical_url(self, visit: _Visit, page: WebPage) -> str | None:
         """Return the canonical URL of a page, if the page there has a record that makes this one redundant.

@@ -4,22 +4,28 @@ A page is parsed once, as a browser would. For XPath that tree is copied element
 same document and can be mixed freely.
 """
 
+import contextlib
 import functools
+import itertools
 import re
+import signal
+import threading
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
 from collect_node.plugin import Permanent, Record
 from plugins.web.options import CrawlOptions, is_url_pattern
 from plugins.web.selectors import AnySelector, FieldSelector, expand_selector, is_xpath, split_attribute
-from plugins.web.structured import extract_text, find_typed_objects, follow_path, parse_jsonld, read_table
+from plugins.web.structured import extract_text, find_tables, find_typed_objects, follow_path, parse_jsonld, read_table
 from plugins.web.urls import compile_path_patterns, resolve_links
 
 if TYPE_CHECKING:
     from selectolax.lexbor import LexborNode
 
+MAX_REGEX_SECONDS = 5.0
+"""CPU time for one text. Without a limit, the worker would hold up its other tasks until the node kills it."""
 _NOT_XML = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _NOT_IN_NAME = re.compile(r"^[^a-zA-Z_]|[^\w.-]", re.ASCII)
 _Fields = Mapping[str, list[FieldSelector]]
@@ -47,10 +53,14 @@ class Document:
     def jsonld(self) -> tuple[list[Record], list[str]]:
         return parse_jsonld(self.root)
 
+    @functools.cached_property
+    def _graph(self) -> dict[str, Record]:
+        return {str(data["@id"]): data for data in self.jsonld[0] if "@id" in data}
+
     def find_nodes(self, selector: str) -> list["LexborNode"]:
         if is_xpath(selector):
             return [node for node in self._evaluate_xpath(self.root, selector) if not isinstance(node, str)]
-        return list({node.mem_id: node for node in self.root.css(selector)}.values())
+        return _select_nodes(self.root, selector)
 
     def extract_fields(self, fields: _Fields, node: "LexborNode", data: Record | None = None) -> Record:
         """Extract fields from within a node. `data`: the JSON-LD object of the item, if it has one."""
@@ -70,7 +80,7 @@ class Document:
     ) -> Iterator[Any]:
         values: Iterator[Any]
         if selector.jsonld:
-            values = iter(follow_path(self.jsonld[0] if data is None else [data], selector.jsonld))
+            values = iter(follow_path(self.jsonld[0] if data is None else [data], selector.jsonld, self._graph))
         elif selector.xpath:
             matches = self._evaluate_xpath(node, selector.xpath)
             values = (
@@ -78,10 +88,10 @@ class Document:
             )
         elif selector.css:
             css, attribute = _split_attribute(selector.css)
-            values = (self._read_node(each, attribute, is_link=is_link) for each in (node.css(css) if css else [node]))
+            values = (self._read_node(each, attribute, is_link=is_link) for each in _select_nodes(node, css))
         else:
             values = iter([node.html])
-        return _match_regex(selector.regex, values) if selector.regex else values
+        return _match_regex(selector.regex, values, None if selector.all or is_link else 1) if selector.regex else values
 
     def _read_node(self, node: "LexborNode", attribute: str | None, *, is_link: bool) -> str | None:
         if attribute is None and is_link:
@@ -131,6 +141,12 @@ class Document:
                     last.tail = (last.tail or "") + _NOT_XML.sub(" ", child.text_content or "")
 
 
+def _select_nodes(node: "LexborNode", css: str) -> list["LexborNode"]:
+    """The parser returns an element once for each selector of a list that it matches."""
+    nodes = node.css(css) if css else [node]
+    return list({each.mem_id: each for each in nodes}.values()) if "," in css else nodes
+
+
 @functools.lru_cache(maxsize=256)
 def _compile_xpath(xpath: str) -> Any:
     from lxml import etree
@@ -138,14 +154,34 @@ def _compile_xpath(xpath: str) -> Any:
     return etree.XPath(xpath, regexp=False)
 
 
-def _match_regex(regex: str, values: Iterator[Any]) -> Iterator[str]:
+def _match_regex(regex: str, values: Iterator[Any], limit: int | None) -> Iterator[str]:
     try:
         pattern = re.compile(regex)
     except re.error as error:
         raise _build_selector_error(regex, error) from None
     for value in values:
-        for match in pattern.finditer(str(value)) if value is not None else ():
+        with _limit_regex_time(regex):
+            matches = [] if value is None else list(itertools.islice(pattern.finditer(str(value)), limit))
+        for match in matches:
             yield next((group for group in match.groups() if group is not None), match[0])
+
+
+@contextlib.contextmanager
+def _limit_regex_time(regex: str) -> Iterator[None]:
+    """The module `re` has no timeout, but it runs the handlers of signals while it matches."""
+
+    def interrupt(*_: object) -> NoReturn:
+        raise _build_selector_error(regex, TimeoutError(f"it takes more than {MAX_REGEX_SECONDS:g} s for one text"))
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    signal.signal(signal.SIGVTALRM, interrupt)
+    signal.setitimer(signal.ITIMER_VIRTUAL, MAX_REGEX_SECONDS)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
 
 
 def _build_selector_error(selector: str, error: Exception) -> Permanent:
@@ -198,13 +234,13 @@ class Extractor:
         if options.jsonld:
             yield from ((document.root, data, data) for data in _find_objects(document, options.jsonld))
         elif options.table:
-            for node in document.find_nodes("table" if options.table is True else options.table):
-                if (table := node.css_first("table")) is not None:
-                    yield from ((row, cells, None) for row, cells in read_table(table))
+            nodes = document.find_nodes("table" if options.table is True else options.table)
+            for table in {table.mem_id: table for node in nodes for table in find_tables(node)}.values():
+                yield from ((row, cells, None) for row, cells in read_table(table))
         else:
             nodes = document.find_nodes(options.items) if options.items else [document.root]
+            uses_jsonld = options.items and any(parts[0].jsonld for parts in self.fields.values())
             for node in nodes:
-                uses_jsonld = options.items and any(parts[0].jsonld for parts in self.fields.values())
                 yield node, {}, next(iter(parse_jsonld(node)[0]), {}) if uses_jsonld else None
 
 

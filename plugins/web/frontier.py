@@ -56,6 +56,7 @@ class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         status: "held": the record waits in `held` for the end of the crawl. "rejected": it became a dead letter.
             "lost": the same, because its detail page could not be read. "missed": an earlier crawl has found it, and
             this one cannot tell whether it still exists. "deleted": it was reported as deleted.
+        listed: A digest of the fields that it has without its detail page, if it has one.
 
     """
 
@@ -65,6 +66,7 @@ class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     link: str = ""
     status: Literal["", "held", "rejected", "lost", "missed", "deleted"] = ""
     held: Record | None = None
+    listed: str = ""
 
 
 FrontierEntry = tuple[str, int | CrawlResult | dict[str, ItemState] | None]

@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import Position, Retryable, ShardPlan
+from collect_node.plugin import CollectContext, Position, Retryable
 from collect_node.plugin.context import Cache
-from plugins.web.frontier import SEGMENT_TTL, CrawlResult, Frontier, ItemState
+from plugins.web.frontier import SEGMENT_ENTRIES, SEGMENT_TTL, CrawlResult, Frontier, ItemState
 from plugins.web.urls import CrawlScope
 
 
@@ -28,7 +28,8 @@ class CrawlHistory:
 
     """
 
-    def __init__(self, cache: Cache, shard: ShardPlan) -> None:
+    def __init__(self, cache: Cache, context: CollectContext) -> None:
+        shard, request = context.shard, context.request
         self._cache, self._shard = cache, shard.key
         self._name: str | None
         self._last: str | list[Position] | None
@@ -36,6 +37,7 @@ class CrawlHistory:
         self.results: dict[str, CrawlResult] | None = {}
         self.items: dict[str, ItemState] = {}
         self.edited = isinstance(self._last, list)
+        self._log_name = self._last if isinstance(self._last, str) else f"{request.task} {request.generation}"
         self._log_length = 0
 
     async def load(self, scope: CrawlScope) -> None:
@@ -71,9 +73,7 @@ class CrawlHistory:
 
     async def load_sent_items(self) -> None:
         """Forget the digests of the items that unpublished crawls have sent since."""
-        while isinstance(self._last, str) and (
-            hits := await self._cache.get("frontier", [self._log_key], durable=True)
-        ):
+        while hits := await self._cache.get("frontier", [self._log_key], durable=True):
             name, sent = msgspec.json.decode(hits[self._log_key])
             self._log_length += 1
             for key, page in sent.items() if name != self._name else ():
@@ -83,14 +83,15 @@ class CrawlHistory:
 
     async def log_sent_items(self, sent: Mapping[str, str]) -> None:
         """`sent`: key -> page."""
-        if sent and isinstance(self._last, str):
-            entry = {self._log_key: msgspec.json.encode([self._name, sent])}
+        pairs = list(sent.items())
+        for first in range(0, len(pairs), SEGMENT_ENTRIES):
+            entry = {self._log_key: msgspec.json.encode([self._name, dict(pairs[first : first + SEGMENT_ENTRIES])])}
             await self._cache.put("frontier", entry, ttl=SEGMENT_TTL, durable=True)
             self._log_length += 1
 
     @property
     def _log_key(self) -> str:
-        return f"{self._last} {self._shard} sent {self._log_length}"
+        return f"{self._log_name} {self._shard} sent {self._log_length}"
 
     async def save_crawl(self, position: Position) -> None:
         entry = {f"{self._name} {self._shard}": msgspec.json.encode(position)}

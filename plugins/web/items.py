@@ -13,6 +13,7 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -46,6 +47,13 @@ _hash_url = functools.lru_cache(maxsize=16)(hash_value)
 
 def has_value(value: Any) -> bool:
     return any(map(has_value, value)) if isinstance(value, list) else value is not None and value != ""
+
+
+def _trim_decimal(value: Any) -> Any:
+    """A database takes 1.0 and 1.00 for the same key."""
+    if isinstance(value, Decimal) and "." in (text := f"{value:f}"):
+        return text.rstrip("0").removesuffix(".")
+    return value
 
 
 def list_present_items(items: ItemStates) -> list[ItemState]:
@@ -85,6 +93,7 @@ class ItemRecorder:
         """A detail page without any value is not a gap in the data, but some other page, such as a captcha."""
         present = list_present_items(before)
         self._usual = {name for name, count in _count_values(present).items() if 2 * count >= len(present)}
+        self._last_rejection = ""
         self.schema = self._build_schema()
         self.sent: dict[str, Record] = {}
         """The records of an incremental crawl that were returned since `take_sent_items`, by key."""
@@ -98,30 +107,38 @@ class ItemRecorder:
             types = {"url": TEXT} | texts | types
         return Schema(tuple(Field(name, kind) for name, kind in types.items()))
 
-    def identify_item(self, record: Record, repeats: Counter[str]) -> str | None:
+    def identify_item(self, record: Record, page: str, repeats: Counter[str]) -> str | None:
         """Return the key of an item; None if it has none. `repeats`: counts equal items of a page that has no keys."""
         if not self._key:
-            digest = self._digest_record(record) + ("" if self.is_incremental else _hash_url(str(record["url"])))
+            digest = self._digest_record(record, page) + ("" if self.is_incremental else _hash_url(page))
             repeats[digest] += 1
             return f"{digest} {repeats[digest]}"
         try:
-            values = [self._convert_field(name, record.get(name)) for name in self._key]
+            values = [_trim_decimal(self._convert_field(name, record.get(name))) for name in self._key]
         except ValueError:
             return None
         return _encode_sorted(values).decode() if all(map(has_value, values)) else None
 
     def is_known(self, item: Item) -> bool:
         """Check whether an item is recorded already, so that its detail page is not needed."""
-        key = None if self._needs_detail else self.identify_item({"url": item.link, **item.fields}, Counter())
+        key = None if self._needs_detail else self.identify_item({"url": item.link, **item.fields}, "", Counter())
         return key in self._frontier.items
+
+    def differs_from_recorded(self, key: str, record: Record, page: str, item: Item) -> bool:
+        """Check whether an item has other values than the one that was recorded with its key."""
+        state = self._frontier.items[key]
+        if self._options.detail:
+            return state.listed != self._digest_record(item.fields, page)
+        return bool(self._key) and state.digest not in ("", self._digest_record(record, page))
 
     def add_item(
         self, key: str | None, record: Record, page: str, item: Item, *, lost: bool
     ) -> Record | Rejected | None:
         """Note a new item, and return what the sink gets now. `lost`: its detail page cannot be read."""
         filled = [name for name, value in record.items() if name not in self._implied and has_value(value)]
-        digest = self._digest_record(record) if self._key or key is None else key[:16]
-        state = ItemState(page, digest, sys.intern("\t".join(filled)), item.link or "")
+        digest = self._digest_record(record, page) if self._key or key is None else key[:16]
+        listed = self._digest_record(item.fields, page) if self._options.detail else ""
+        state = ItemState(page, digest, sys.intern("\t".join(filled)), item.link or "", listed=listed)
         try:
             if item.error:
                 raise ValueError(item.error)
@@ -133,7 +150,8 @@ class ItemRecorder:
                 return None
             self._frontier.set_item(key, replace(state, digest="", status="lost" if lost else "rejected"))
             code = "key" if key.startswith(NO_KEY) else "type"
-            return Rejected(record, f"{record.get('url') or page}: {error}", "item" if item.error else code)
+            self._last_rejection = f"{record.get('url') or page}: {error}"
+            return Rejected(record, self._last_rejection, "item" if item.error else code)
         old = self.before.get(key)
         expected = self._usual if old is None or not old.filled else set(old.filled.split("\t"))
         if (
@@ -171,16 +189,17 @@ class ItemRecorder:
             return record
         if (old := self.before.get(key)) is not None and old.digest == state.digest:
             return None
-        change = "update" if old else "insert"
+        change = "update" if old and (old.filled or old.digest) else "insert"
         self.sent[key] = record | {CHANGE: change} if self._options.report_deleted else record
         return self.sent[key]
 
-    def _digest_record(self, record: Record) -> str:
+    def _digest_record(self, record: Record, page: str) -> str:
         """Digest the content. An item that has only moved to another list page, or to another depth, is unchanged."""
-        is_own_url = self._options.detail or "url" in self._selectors
-        place = "" if is_own_url else "url"
-        moves = place if self._has_items else "depth"
-        content = {name: value for name, value in record.items() if name != moves}
+        content = record.copy()
+        if not self._has_items:
+            del content["depth"]
+        elif not self._options.detail and content.get("url") == page:
+            del content["url"]
         return hashlib.blake2b(_encode_sorted(content), digest_size=8).hexdigest()
 
     def _convert_record(self, record: Record) -> Record:
@@ -228,6 +247,18 @@ class ItemRecorder:
                     f"but had a value in {had:,} of {len(old):,} in the last crawl"
                 )
         return ""
+
+    def find_rejected_majority(self) -> str:
+        """Describe the fault if most of the items that had records have become dead letters."""
+        old, new = (
+            [state for state in items.values() if state.status == "rejected"]
+            for items in (self.before, self._frontier.items)
+        )
+        had, has = len(list_present_items(self.before)), len(list_present_items(self._frontier.items))
+        if not 2 * has < had < 2 * (len(new) - len(old)):
+            return ""
+        example = self._last_rejection or new[-1].link or new[-1].page
+        return f"{len(new):,} of {len(new) + has:,} items have become dead letters, for example {example}"
 
     def list_empty_fields(self) -> list[str]:
         """Name the fields that have no value in any item."""

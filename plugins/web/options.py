@@ -23,7 +23,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.web.selectors import AnySelector, FieldSelector, check_selector, split_attribute
+from plugins.web.selectors import AnySelector, FieldSelector, FieldType, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
 _Store = Annotated[
@@ -42,7 +42,8 @@ _Fields = Annotated[
     ),
 ]
 _Types = Annotated[
-    dict[str, str], about("The types of fields, also of those from tables and JSON-LD.", {"year": "integer"})
+    dict[str, str | FieldType],
+    about("The types of fields, also of those from tables and JSON-LD.", {"year": "integer"}),
 ]
 _Key = Annotated[
     list[str], about("The fields that identify an item. Default: the URL of its own page, if it has one.", ["sku"])
@@ -294,7 +295,7 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
         check_selector("fields", selector, name)
     for name, text in stream.types.items():
         try:
-            parse_type(text)
+            parse_type(text if isinstance(text, str) else text.type)
         except ValueError as error:
             raise InvalidOption("types", str(error), key=name) from None
     if not (stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld)):

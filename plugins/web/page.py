@@ -32,6 +32,7 @@ _ROOT = re.compile(r"<(\w+:)?(urlset|sitemapindex|rss|feed|html|body)(?:[\s/][^<
 _ENTITY = re.compile(r"&(?:amp|lt|gt|quot|apos|#\d{1,7}|#x[\da-fA-F]{1,6});")
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
+_HEAD_AND_FRAMES = ("title", "link", "meta", "base", "area", "frame", "iframe")
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16le", codecs.BOM_UTF16_BE: "utf-16be"}
 _IN_CONTENT = re.compile(r"""charset\s*=\s*["']?([^\s"';]+)""", re.IGNORECASE)
 _IN_XML = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w-]+)""")
@@ -66,7 +67,7 @@ def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Ext
     tree = parse_html(body, charset)
     page, base, canonical = WebPage("html", fields={"title": None}), None, ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
-    for node in tree.css("title, link, meta, base, area, frame, iframe"):
+    for node in (node for tag in _HEAD_AND_FRAMES for node in tree.tags(tag)):
         tag, attributes = node.tag, node.attributes
         target = attributes.get("href") or attributes.get("src") or ""
         relations = (attributes.get("rel") or "").lower().split()
@@ -147,6 +148,14 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
         )
     links = resolve_links((_ENTITY.sub(lambda match: html.unescape(match[0]), link) for link in locations), url)
     return WebPage("index" if name == "sitemapindex" else "sitemap", links)
+
+
+def reserve_parser_memory() -> None:
+    """Keep glibc from returning the memory of each parsed page to the system, which doubles the time to parse one.
+
+    After it has freed a large block, it keeps twice that much; see M_MMAP_THRESHOLD in mallopt(3).
+    """
+    bytes(4 << 20)
 
 
 def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":

@@ -11,7 +11,7 @@ from collect_node.plugin import Permanent, PluginContext
 from collect_node.plurals import format_count
 from plugins.web.frontier import RECORDED_KINDS, Frontier, ItemState
 from plugins.web.history import CrawlHistory
-from plugins.web.items import NO_KEY, ItemRecorder, describe_item_selector, list_present_items
+from plugins.web.items import NO_KEY, ItemRecorder, describe_item_selector, hash_value, list_present_items
 from plugins.web.losses import (
     CrawlLosses,
     compare_crawls,
@@ -25,9 +25,8 @@ from plugins.web.visitor import PageFetcher, is_page_gone
 
 MAX_PROBES = 10
 """How many missing pages are requested to see whether a site that has shrunk has really removed them."""
-LOST_PAGES_REMEDY = (
-    "To accept a smaller result once, use `collect state reset`; to tolerate such losses, set max_lost_pages"
-)
+RESET_COMMANDS = "`collect state reset` or `collect copy --full-refresh`"
+LOST_PAGES_REMEDY = f"To accept a smaller result once, use {RESET_COMMANDS}; to tolerate such losses, set max_lost_pages"
 
 
 class CrawlReview:
@@ -50,10 +49,11 @@ class CrawlReview:
 
         Raises Permanent if the crawl must not replace the last published one.
         """
-        if problem := self._find_broken_items() or self._recorder.find_broken_field(edited=self._history.edited):
+        problem = self._find_broken_items() or self._recorder.find_broken_field(edited=self._history.edited)
+        if problem := problem or self._recorder.find_rejected_majority():
             await self._refuse_result(
                 f"{problem}. The last result stays. Correct the task with the help of `collect try`. If the site is "
-                "right, use `collect state reset`, or give the field `optional = true`",
+                f"right, use {RESET_COMMANDS}, or give the field `optional = true`",
                 "selector",
             )
         losses = await self._count_lost_pages(seeds)
@@ -122,8 +122,9 @@ class CrawlReview:
             losses = compare_crawls_after_edit(before, now, seeds)
         else:
             losses = compare_crawls(before, now)
-        if lost := self._recorder.list_lost_details():
-            losses.reasons = dict.fromkeys(lost, "this detail page gives no fields now") | losses.reasons
+        lost = dict.fromkeys(self._recorder.list_lost_details(), "this detail page gives no fields now")
+        if lost := lost | dict.fromkeys(self._list_replaced_lists(), "it has another title now, and no items"):
+            losses.reasons = lost | losses.reasons
             losses.count = max(losses.count, len(losses.reasons))
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
@@ -132,6 +133,19 @@ class CrawlReview:
                     losses.count = len(losses.missing)
                     break
         return losses
+
+    def _list_replaced_lists(self) -> list[str]:
+        """List the pages that seem to show an error with status 200. A list that is merely empty keeps its title."""
+        before, now = self._history.results or {}, self._frontier.results
+        if self._history.edited or not (self._options.items or self._options.table):
+            return []
+        empty = f":{hash_value({})}"
+        return [
+            url
+            for url in dict.fromkeys(state.page for state in list_present_items(self._vanished))
+            if url in before and url in now and now[url].kind in RECORDED_KINDS and now[url].detail.endswith(empty)
+            if not before[url].detail.startswith(now[url].detail.removesuffix(empty))
+        ]
 
     async def _probe_unlinked_pages(self, losses: CrawlLosses) -> set[str]:
         """Request the pages of vanished items that the crawl did not reach. Returns the items that may still exist.
@@ -163,7 +177,7 @@ class CrawlReview:
         if not has_items(self._options):
             return list(earlier)
         repeats = Counter[str]()
-        names = {item.link or self._recorder.identify_item({"url": url, **item.fields}, repeats) for item in page.items}
+        names = {item.link or self._recorder.identify_item({"url": url, **item.fields}, url, repeats) for item in page.items}
         return [key for key, state in earlier.items() if (state.link or key) in names]
 
     def _list_unreadable_items(self) -> set[str]:

@@ -2,7 +2,6 @@
 
 import datetime as dt
 import re
-import unicodedata
 from re import _parser  # type: ignore[attr-defined]  # it has no stubs
 from typing import Annotated, Any, Literal
 
@@ -19,12 +18,34 @@ MAX_SELECTOR_LENGTH = 2000
 _XPATH = re.compile(r"\.{0,2}/|\(|\.{1,2}$|[a-z-]+\(")
 _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+)|::attr\(([\w:-]+)\)|::text)", re.DOTALL)
 """What follows a CSS selector: our `@href`, or the spellings of Scrapy."""
-_CURRENCY_CODE = re.compile(r"^[A-Z]{3}\b|\b[A-Z]{3}$")
+_CURRENCY = (
+    r"(?:US|CA|AU|NZ|HK|MX|NT|[ACRS])?\$|[£¤¥֏৳฿\u20a0-\u20c0￡￥＄円元]|zł|Kč|Ft|lei|(?:kr|Fr|Rs)\.?|"
+    "AED|ARS|AUD|BDT|BGN|BRL|BTC|CAD|CHF|CLP|CNY|COP|CZK|DKK|EGP|EUR|GBP|HKD|HUF|IDR|ILS|INR|ISK|JPY|KES|KRW|KWD|KZT|"
+    "MAD|MXN|MYR|NGN|NOK|NZD|PEN|PHP|PKR|PLN|QAR|RON|RSD|RUB|SAR|SEK|SGD|THB|TRY|TWD|UAH|USD|VND|ZAR"
+)
+"""Not any three letters, or `2 MIO` would be 2. Not the cent sign either."""
+_AMOUNT = re.compile(rf"([+-]?)(?:(?:{_CURRENCY}) ?){{0,2}}(.*?)(?:[.,][-\u2013\u2014]+)?(?: ?(?:{_CURRENCY})){{0,2}}")
+"""A sign and a number. `12,-` is a whole amount."""
+_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}[.,]000")
+MAX_NUMBER_LENGTH = 1000
 _GROUPED_NUMBERS = {
-    ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:[,'\s]\d{2,3})*[,'\s]\d{3}(?:\.\d+)?"),
+    ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:[,'\u2019\s]\d{2,3})*[,'\u2019\s]\d{3}(?:\.\d+)?"),
     ",": re.compile(r"[+-]?(?:[1-9]\d{0,2}(?:[.'\s]\d{3})+|\d+)(?:,\d+)?"),
 }
 """By decimal separator."""
+
+
+_Type = Annotated[str, about("The type of the value.", "decimal")]
+_Format = Annotated[str, about("The form of a date or time, as for `strptime`.", "%d.%m.%Y")]
+_Separator = Annotated[Literal[".", ","], about("What precedes the fraction of a number.", ",")]
+
+
+class FieldType(PluginOptions, kw_only=True):
+    """The long form of a type."""
+
+    type: _Type
+    format: _Format = ""
+    decimal_separator: _Separator = "."
 
 
 class FieldSelector(PluginOptions, kw_only=True):
@@ -37,9 +58,9 @@ class FieldSelector(PluginOptions, kw_only=True):
         str, about("Take the first group, or the whole match. Without a selector it searches the HTML.", r"(\d+) left")
     ] = ""
     all: Annotated[bool, about("Take a list of all matches instead of the first one.", True)] = False
-    type: Annotated[str, about("The type of the value.", "decimal")] = ""
-    format: Annotated[str, about("The form of a date or time, as for `strptime`.", "%d.%m.%Y")] = ""
-    decimal_separator: Annotated[Literal[".", ","], about("What precedes the fraction of a number.", ",")] = "."
+    type: _Type = ""
+    format: _Format = ""
+    decimal_separator: _Separator = "."
     optional: Annotated[bool, about("It is no fault if the selector stops finding values.", True)] = False
 
     def __str__(self) -> str:
@@ -127,7 +148,9 @@ class FieldConverter(msgspec.Struct, frozen=True):
     selector: FieldSelector
 
     @classmethod
-    def parse(cls, text: str, selector: FieldSelector) -> "FieldConverter":
+    def parse(cls, text: str | FieldType, selector: FieldSelector) -> "FieldConverter":
+        if isinstance(text, FieldType):
+            text, selector = text.type, msgspec.structs.replace(selector, **msgspec.structs.asdict(text))
         parsed = parse_type(text)
         return cls(parsed.children[0].type if parsed.kind == "list" and selector.all else parsed, selector)
 
@@ -145,22 +168,27 @@ class FieldConverter(msgspec.Struct, frozen=True):
             if not (value := value.strip()):
                 return None
             if kind in INTEGER_RANGES or kind in FLOAT_KINDS or kind == "decimal":
-                value = _normalize_number(value, self.selector.decimal_separator)
+                value = _normalize_number(value, self.selector.decimal_separator, is_whole=kind in INTEGER_RANGES)
             elif kind == "json":
                 value = msgspec.json.decode(value)
             elif self.selector.format:
                 moment = dt.datetime.strptime(value, self.selector.format)  # noqa: DTZ007 -- the format may have a zone
+                if kind != "time" and not re.search("%[YyGcx]", self.selector.format):
+                    raise ValueError("its format has no year")
                 value = {"date": str(moment.date()), "time": str(moment.time())}.get(kind, moment.isoformat())
         converted = convert_value(value, self.item)
         return value if kind == "json" else converted
 
 
-def _normalize_number(text: str, separator: str) -> str:
+def _normalize_number(text: str, separator: str, *, is_whole: bool) -> str:
     """Remove a currency and the separators of thousands. Any other text stays, so that the conversion fails."""
-    if separator == "." and text.replace(".", "").isdigit():
+    if text.isdigit() or (separator == "." and not is_whole and text.replace(".", "").isdigit()):
         return text
-    text = "".join(char for char in _CURRENCY_CODE.sub("", text) if unicodedata.category(char) != "Sc")
-    text = text.strip().replace("\N{MINUS SIGN}", "-")
+    text = " ".join(text.replace("\N{MINUS SIGN}", "-").split())
+    if len(text) <= MAX_NUMBER_LENGTH and (amount := _AMOUNT.fullmatch(text)):
+        text = amount[1] + amount[2]
+    if is_whole and separator in text and _THOUSANDS.fullmatch(text):
+        raise ValueError(f"it is not a number with the decimal_separator {separator!r}, or it has needless decimals")
     if _GROUPED_NUMBERS[separator].fullmatch(text):
         return re.sub(rf"[^\d+{separator}-]", "", text).replace(",", ".")
     if separator == "," or "," in text:

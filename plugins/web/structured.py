@@ -1,7 +1,7 @@
 """Reads what a page has in a structured form, and therefore needs no selectors: JSON-LD and tables."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from collect_node.plugin import Record
@@ -15,19 +15,25 @@ MAX_COLUMNS = 1000
 _WRAPPER = re.compile(r"^(?:\s|<!--|//|/\*|\*/|<!\[CDATA\[)+")
 _CONTROL = re.compile(r"[\x00-\x1f]")
 _BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
+_SET_APART = "sup, sub, del, ins, s, strike"
+"""Digits in these elements do not continue the number before or after them, as in `12<sup>99</sup>`."""
+_BETWEEN_DIGITS = re.compile(r"(?<=\d)\uffff+(?=\d)")
 
 
 def extract_text(node: "LexborNode") -> str:
     """Return the text as a reader sees it, on one line."""
     has_elements = (child := node.child) is not None and (child.next is not None or not child.is_text_node)
-    if has_elements and node.tag not in ("script", "style") and node.css_first(f"script, style, {_BLOCKS}") is not None:
-        node = node.clone()
-        node.strip_tags(["script", "style"])
-        for block in node.css(_BLOCKS):
-            if block.parent is not None:
-                block.insert_before(" ")
-                block.insert_after(" ")
-    return " ".join(node.text().split())
+    special = f"script, style, {_BLOCKS}, {_SET_APART}"
+    if not has_elements or node.tag in ("script", "style") or node.css_first(special) is None:
+        return " ".join(node.text().split())
+    node = node.clone()
+    node.strip_tags(["script", "style"])
+    for selector, mark in ((_BLOCKS, " "), (_SET_APART, "\uffff")):
+        for element in node.css(selector):
+            if element.parent is not None:
+                element.insert_before(mark)
+                element.insert_after(mark)
+    return " ".join(_BETWEEN_DIGITS.sub(" ", node.text()).replace("\uffff", "").split())
 
 
 def parse_jsonld(node: "LexborNode") -> tuple[list[Record], list[str]]:
@@ -43,7 +49,9 @@ def parse_jsonld(node: "LexborNode") -> tuple[list[Record], list[str]]:
             damaged += [text] if text.strip() else []
             continue
         for part in _as_list(data):
-            objects += _as_list(part.get("@graph", part)) if isinstance(part, dict) else []
+            if isinstance(part, dict) and ("@graph" not in part or "@type" in part):
+                objects.append({name: value for name, value in part.items() if name != "@graph"})
+            objects += _as_list(part.get("@graph")) if isinstance(part, dict) else []
     return [part for part in objects if isinstance(part, dict)], damaged
 
 
@@ -60,14 +68,19 @@ def find_typed_objects(objects: list[Record], name: str) -> Iterator[Record]:
                 stack += reversed(value.values())
 
 
-def follow_path(objects: list[Record], path: str) -> list[Any]:
-    """Return the values at a path such as `offers.price`, through all lists. The path may begin with a type."""
+def follow_path(objects: list[Record], path: str, graph: Mapping[str, Record]) -> list[Any]:
+    """Return the values at a path such as `offers.price`, through all lists. The path may begin with a type.
+
+    `graph`: `@id` -> an object to which others may refer.
+    """
     names = path.split(".")
     values: list[Any] = objects
     if names[0][:1].isupper():
         values = list(find_typed_objects(objects, names.pop(0)))
     for name in names:
-        values = [item for value in values if isinstance(value, dict) for item in _as_list(value.get(name))]
+        owners = (value for value in values if isinstance(value, dict))
+        owners = (owner if name in owner else graph.get(str(owner.get("@id")), owner) for owner in owners)
+        values = [item for owner in owners for item in _as_list(owner.get(name))]
     return values
 
 
@@ -75,6 +88,16 @@ def _as_list(value: Any) -> list[Any]:
     if value is None:
         return []
     return value if isinstance(value, list) else [value]
+
+
+def find_tables(node: "LexborNode") -> Iterator["LexborNode"]:
+    """Yield the node if it is a table, and otherwise the outermost tables within it."""
+    stack = [node]
+    while stack:
+        if (node := stack.pop()).tag == "table":
+            yield node
+        else:
+            stack += reversed([child for child in node.iter() if child.is_element_node])
 
 
 def read_table(table: "LexborNode") -> Iterator[tuple["LexborNode", Record]]:

@@ -30,6 +30,7 @@ from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED, have_steps_failed
 from node.cli.failures import UsageError
 from node.core.stream_view import describe_with_streams
+from node.core.task_view import TaskReader
 from node.execution.inspection import InspectedSink, InspectedStream
 from node.execution.roots import FolderRoots
 from node.files import CannotStart
@@ -56,6 +57,13 @@ UNPRINTED_WARNING = (
 )
 
 
+def _can_continue(reader: TaskReader) -> bool:
+    """Check whether the last run has failed in a way that the next call repairs."""
+    run = reader.describe_task().run
+    is_temporary = any(error.code.startswith(TEMPORARY_CODES) for error in reader.list_errors())
+    return have_steps_failed(reader) or bool(run and run.error and is_temporary)
+
+
 class Copier:
     """`result` is complete when `copy` returns, and has what was done so far if it raises."""
 
@@ -63,7 +71,8 @@ class Copier:
         self._job, self._registry, self._options, self.result = job, registry, options, result
         self._node = PrivateNode(configure_node(job), registry, job.task, job.origin)
         self._is_incremental = job.task.spec.mode == "incremental"
-        self._is_replayable = registry.get_source(job.task.spec.source["plugin"]).replayable
+        source = registry.get_source(job.task.spec.source["plugin"])
+        self._is_replayable, self._compares_runs = source.replayable, source.compares_runs and job.spool is None
         self._streams: list[InspectedStream] = []
         self._new_folders: dict[Path, Path] = {}
         """Output folders that did not exist before this call -> their nearest parent that did."""
@@ -94,7 +103,7 @@ class Copier:
         if self._job.spool and any(self._job.spool.glob("*.jsonl")):
             self.result.warnings.append(UNPRINTED_WARNING)
         await self._prepare_run()
-        self._keeps_state = True
+        had_state, self._keeps_state = self._keeps_state, True
         self._node.start_scheduling()
         task, code = await self._wait_for_run()
         is_snapshot = self._job.task.spec.source.get("snapshot") == "require"
@@ -106,6 +115,8 @@ class Copier:
         elif self.result.resumed and not (is_snapshot or files.to_local_path(self._job.task.spec.source.get("path"))):
             self.result.warnings.append(RESUMED_WARNING)
         self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
+        self._is_abandoned = bool(code) and not self._keeps_state
+        self._keeps_state |= self._compares_runs and (had_state or not code)
         self._run = self._run if code else ""
         self._finish_run(task, code)
 
@@ -158,6 +169,8 @@ class Copier:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
+        elif self._compares_runs and task.state in TERMINAL and not _can_continue(reader):
+            await self._start_run()
         elif is_changed or (task.state in TERMINAL and not (task.run and task.run.error)):
             if task.state not in TERMINAL and not job.is_piped:
                 self.result.warnings.append("the source has changed since the interruption, so the copy started over")

@@ -157,3 +157,47 @@ async def test_links_in_a_feed_become_absolute(site: Site) -> None:
         site.api.build_url(path) for path in ("/blog/2024/tea", "/blog/t.mp3", "/blog/feed?p=2")
     ]
     assert (first["summary"], second["id"]) == (f'<a href="{site.api.build_url("/x")}">x</a>', "2")
+
+
+@pytest.mark.parametrize(
+    ("html", "kind", "value"),
+    [
+        ("12€99", "decimal", None),
+        ("<del>$10</del><ins>$8</ins>", "decimal", None),
+        ("<s>10</s>8", "decimal", None),
+        ("$12<sup>99</sup>", "decimal", None),
+        ("1.5 MIO", "decimal", None),
+        ("50¢", "decimal", None),
+        ("5.000", "integer", None),
+        ("5,000", "integer", 5000),
+        ("<sup>$</sup>12<sup>.99</sup>", "decimal", Decimal("12.99")),
+        ("-US$ 5", "decimal", -5),
+        ("Fr. 1\u2019200.\u2013", "decimal", 1200),
+        ("5 m<sup>2</sup>", "text", "5 m2"),
+    ],
+)
+def test_digits_are_never_joined_or_scaled(html: str, kind: str, value: Any) -> None:
+    ((text,),) = (item.values() for item in extract_items(f"<p>{html}", items="p", fields={"x": "p"}))
+    convert = FieldConverter.parse(kind, FieldSelector()).convert_field
+    if value is None:
+        with pytest.raises(ValueError, match="not a number"):
+            convert(text)
+    else:
+        assert convert(text) == value
+
+
+def test_a_year_is_never_guessed() -> None:
+    with pytest.raises(ValueError, match="no year"):
+        FieldConverter.parse("date", FieldSelector(format="%d.%m.")).convert_field("31.01.")
+
+
+def test_each_match_comes_once() -> None:
+    assert extract_items(PAGE, items="ul", fields={"x": ["a, li > a"]}) == [{"x": ["A 1", "B"]}]
+    html = "<div><table><tr><td>1</table><p><table><tr><td>2</table></div>"
+    assert extract_items(html, table="div, p") == [{"column_1": "1"}, {"column_1": "2"}]
+
+
+def test_a_path_follows_references_in_a_graph() -> None:
+    graph = '{"@graph": [{"@type": "Product", "offers": {"@id": "#o"}}, {"@id": "#o", "price": 5}]}'
+    html = f'<script type="application/ld+json">{graph}</script>'
+    assert extract_items(html, jsonld="Product", fields={"price": {"jsonld": "offers.price"}})[0]["price"] == 5

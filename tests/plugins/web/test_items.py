@@ -1,6 +1,6 @@
 """Items, detail pages and incremental crawls, on the generated shop."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -256,3 +256,96 @@ async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
     assert [name for name in found if not found[name]] == ["cost"]
     assert {"items", "detail.link", "detail.sku"} < found.keys()
     assert crawler.warnings == ["no record has a value for cost; see `collect try`"]
+
+
+def serve_pages(crawler: Crawler, build: Callable[[str], str]) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        return web.Response(text=build(request.path_qs), content_type="text/html")
+
+    crawler.shop.before_request = answer
+
+
+async def test_what_a_failed_first_run_has_sent_is_deleted(crawler: Crawler) -> None:
+    options = {**WAYS["lists"], "report_deleted": True}
+    crawler.answer_path("/category/cups?page=2", status=429, headers={"Retry-After": "600"})
+    with pytest.raises(CollectError):
+        await crawler.crawl(**options)
+    gone = crawler.shop.products.pop(1)
+    assert gone.name in [record["name"] for record in crawler.records]
+    crawler.shop.before_request = None
+    *others, last = await crawler.crawl(**options)
+    assert last == {"name": gone.name, "_change": "delete"}
+    assert [record["_change"] for record in others] == ["insert"] * 20
+
+
+@pytest.mark.parametrize("way", ["pages", "details", "lists"])
+async def test_dead_letters_do_not_replace_a_good_result(crawler: Crawler, way: str) -> None:
+    await crawler.crawl("full", **WAYS[way])
+    crawler.shop.rewrite = lambda text: text.replace("$", "from $")
+    with pytest.raises(Permanent, match=r"21 of 21 items have become dead letters, .* price = 'from"):
+        await crawler.crawl("full", **WAYS[way])
+
+
+async def test_an_error_page_with_status_200_deletes_nothing(crawler: Crawler) -> None:
+    options = {**WAYS["lists"], "report_deleted": True}
+    await crawler.crawl(**options)
+    crawler.answer_path("/category/cups?page=2", text="<title>Oops</title>", content_type="text/html")
+    with pytest.raises(Permanent, match="another title now, and no items"):
+        await crawler.crawl(**options)
+    assert crawler.records == []
+
+
+async def test_items_that_share_a_detail_page_need_a_key(crawler: Crawler) -> None:
+    quotes = "".join(f"<li><q>{number}</q><a href=/ada></a>" for number in range(3))
+    serve_pages(crawler, lambda path: quotes if path == "/" else "<h1>Ada</h1>")
+    options: dict[str, Any] = {"items": "li", "fields": {"text": "q"}, "detail": {"fields": {"author": "h1"}}}
+    records = await crawler.crawl("full", key=["text"], **options)
+    assert [(each["text"], each["author"]) for each in records] == [("0", "Ada"), ("1", "Ada"), ("2", "Ada")]
+    assert (crawler.shop.requested_paths.count("/ada"), crawler.warnings) == (1, [])
+    crawler.state = {}
+    assert len(await crawler.crawl("full", **options)) == 1
+    assert "the same url as an earlier one, but other values" in crawler.warnings[0]
+
+
+async def test_the_home_page_is_no_detail_page(crawler: Crawler) -> None:
+    crawler.answer_path("/products/3", status=301, headers={"Location": "/"})
+    assert len(await crawler.crawl("full", **LISTS, detail={"fields": {"title": "title"}})) == 20
+    assert ["redirects to" in letter.reason for batch in crawler.batches for letter in batch.rejected] == [True]
+
+
+@pytest.mark.parametrize("after_end", ["", "<li>40</li>"])
+async def test_an_endless_list_ends(crawler: Crawler, after_end: str) -> None:
+    def build_page(path: str) -> str:
+        number = int(path.partition("=")[2] or 0)
+        return (f"<li>{number}</li>" if number <= 40 else after_end) + f"<a href=?page={number + 1}>{number}</a>"
+
+    serve_pages(crawler, build_page)
+    assert len(await crawler.crawl(items="li", fields={"n": "li"}, max_pages=200)) == 41
+    assert len(crawler.shop.requested_paths) < 80
+    assert "30 pages without new items" in crawler.warnings[0]
+
+
+async def test_a_regex_that_backtracks_fails_the_run(crawler: Crawler, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.web.extraction.MAX_REGEX_SECONDS", 0.05)
+    serve_pages(crawler, lambda path: "<a href=x></a>" if path == "/" else "a" * 60 + "!")
+    with pytest.raises(Permanent, match="takes more than"):
+        await crawler.crawl("full", store=["/x"], fields={"x": {"regex": "(a+)+$"}})
+
+
+async def test_a_misspelt_follow_is_named(crawler: Crawler) -> None:
+    await crawler.crawl("full", follow=["/categories/*"])
+    assert "matches no new link" in crawler.warnings[0]
+
+
+async def test_a_column_named_url_is_content(crawler: Crawler) -> None:
+    for link in ("a", "b"):
+        serve_pages(crawler, f"<table><tr><th>id<th>url<tr><td>1<td>{link}</table>".format)
+        assert await crawler.crawl(table=True, key=["id"]) == [{"url": link, "id": "1"}]
+
+
+async def test_a_decimal_key_has_one_spelling(crawler: Crawler) -> None:
+    types = {"size": {"type": "decimal", "decimal_separator": ","}}
+    for size in ("1.000,5", "1.000,50"):
+        serve_pages(crawler, f"<table><tr><th>size<tr><td>{size}</table>".format)
+        (record,) = await crawler.crawl(table=True, key=["size"], types=types, report_deleted=True)
+        assert record["size"] == Decimal("1000.5")
