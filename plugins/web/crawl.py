@@ -52,7 +52,15 @@ from plugins.web.losses import was_url_read
 from plugins.web.options import CrawlOptions, StreamOptions, choose_key, has_items, is_url_pattern
 from plugins.web.page import WebPage, reserve_parser_memory
 from plugins.web.review import LOST_PAGES_REMEDY, CrawlReview
-from plugins.web.urls import CrawlScope, compile_path_patterns, get_origin, get_site, is_login_url, may_be_start, normalize_url
+from plugins.web.urls import (
+    CrawlScope,
+    compile_path_patterns,
+    get_origin,
+    get_site,
+    is_login_url,
+    may_be_start,
+    normalize_url,
+)
 from plugins.web.visitor import NOT_FOUND_REASON, REFUSED_REASON, PageFetcher, VisitOutcome, is_page_gone
 
 PREFETCH_FACTOR = 16
@@ -254,7 +262,11 @@ class _Crawl:
     def _warn_of_unused_follow(self) -> None:
         """A crawl that never leaves its first pages looks complete, even if `follow` is only misspelt."""
         options = self._options
-        if options.follow and options.depth is None and len(self._frontier.known) == len(self._seeds) < options.max_pages:
+        if (
+            options.follow
+            and options.depth is None
+            and len(self._frontier.known) == len(self._seeds) < options.max_pages
+        ):
             self._context.warn(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
 
     async def _restore_state(self, context: CollectContext) -> None:

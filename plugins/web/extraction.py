@@ -91,7 +91,8 @@ class Document:
             values = (self._read_node(each, attribute, is_link=is_link) for each in _select_nodes(node, css))
         else:
             values = iter([node.html])
-        return _match_regex(selector.regex, values, None if selector.all or is_link else 1) if selector.regex else values
+        limit = None if selector.all or is_link else 1
+        return _match_regex(selector.regex, values, limit) if selector.regex else values
 
     def _read_node(self, node: "LexborNode", attribute: str | None, *, is_link: bool) -> str | None:
         if attribute is None and is_link:
@@ -204,6 +205,8 @@ class Extractor:
         )
         self._link = expand_selector(detail.link)[0] if detail else None
         self._follow = {text: expand_selector(text)[0] for text in options.follow if not is_url_pattern(text)}
+        self.failure: Permanent | None = None
+        """Why a selector cannot be applied. It is not tried on further pages."""
 
     def find_followed_links(self, document: Document) -> dict[str, list[str]]:
         """Return the links that each selector in `follow` finds."""

@@ -23,7 +23,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.web.selectors import AnySelector, FieldSelector, FieldType, check_selector, split_attribute
+from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
 _Store = Annotated[
@@ -42,7 +42,7 @@ _Fields = Annotated[
     ),
 ]
 _Types = Annotated[
-    dict[str, str | FieldType],
+    dict[str, str | TypeOptions],
     about("The types of fields, also of those from tables and JSON-LD.", {"year": "integer"}),
 ]
 _Key = Annotated[
@@ -293,9 +293,9 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
         if name in ("url", "depth") and not has_items(stream):
             raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
         check_selector("fields", selector, name)
-    for name, text in stream.types.items():
+    for name, given in stream.types.items():
         try:
-            parse_type(text if isinstance(text, str) else text.type)
+            parse_type(given if isinstance(given, str) else given.type)
         except ValueError as error:
             raise InvalidOption("types", str(error), key=name) from None
     if not (stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld)):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from collect_node.plugin import Record
+from collect_node.plugin import Permanent, Record
 from plugins.http.body import UnreadableBody, decode_text
 from plugins.web.extraction import Document, Extractor, Item
 from plugins.web.options import has_items
@@ -89,11 +89,17 @@ def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Ext
     page.login = tree.css_first('input[type="password" i]') is not None
     page.canonical = normalize_url(canonical, base) if canonical else None
     if extractor is not None and tree.root is not None:
-        _apply_selectors(page, Document(tree.root, base), extractor, is_stored=extractor.is_stored(url))
+        try:
+            _apply_selectors(page, Document(tree.root, base), extractor, is_stored=extractor.is_stored(url))
+        except Permanent as error:
+            extractor.failure = error
+            raise
     return page
 
 
 def _apply_selectors(page: WebPage, document: Document, extractor: Extractor, *, is_stored: bool) -> None:
+    if extractor.failure is not None:
+        raise extractor.failure
     page.followed = extractor.find_followed_links(document)
     if extractor.options.detail:
         page.detail = extractor.extract_detail(document)

@@ -26,7 +26,9 @@ from plugins.web.visitor import PageFetcher, is_page_gone
 MAX_PROBES = 10
 """How many missing pages are requested to see whether a site that has shrunk has really removed them."""
 RESET_COMMANDS = "`collect state reset` or `collect copy --full-refresh`"
-LOST_PAGES_REMEDY = f"To accept a smaller result once, use {RESET_COMMANDS}; to tolerate such losses, set max_lost_pages"
+LOST_PAGES_REMEDY = (
+    f"To accept a smaller result once, use {RESET_COMMANDS}; to tolerate such losses, set max_lost_pages"
+)
 
 
 class CrawlReview:
@@ -177,7 +179,9 @@ class CrawlReview:
         if not has_items(self._options):
             return list(earlier)
         repeats = Counter[str]()
-        names = {item.link or self._recorder.identify_item({"url": url, **item.fields}, url, repeats) for item in page.items}
+        names = {
+            item.link or self._recorder.identify_item({"url": url, **item.fields}, url, repeats) for item in page.items
+        }
         return [key for key, state in earlier.items() if (state.link or key) in names]
 
     def _list_unreadable_items(self) -> set[str]:

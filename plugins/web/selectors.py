@@ -19,7 +19,7 @@ _XPATH = re.compile(r"\.{0,2}/|\(|\.{1,2}$|[a-z-]+\(")
 _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+)|::attr\(([\w:-]+)\)|::text)", re.DOTALL)
 """What follows a CSS selector: our `@href`, or the spellings of Scrapy."""
 _CURRENCY = (
-    r"(?:US|CA|AU|NZ|HK|MX|NT|[ACRS])?\$|[£¤¥֏৳฿\u20a0-\u20c0￡￥＄円元]|zł|Kč|Ft|lei|(?:kr|Fr|Rs)\.?|"
+    r"(?:US|CA|AU|NZ|HK|MX|NT|[ACRS])?\$|[£¤¥֏৳฿\u20a0-\u20c0￡￥\uff04円元]|zł|Kč|Ft|lei|(?:kr|Fr|Rs)\.?|"
     "AED|ARS|AUD|BDT|BGN|BRL|BTC|CAD|CHF|CLP|CNY|COP|CZK|DKK|EGP|EUR|GBP|HKD|HUF|IDR|ILS|INR|ISK|JPY|KES|KRW|KWD|KZT|"
     "MAD|MXN|MYR|NGN|NOK|NZD|PEN|PHP|PKR|PLN|QAR|RON|RSD|RUB|SAR|SEK|SGD|THB|TRY|TWD|UAH|USD|VND|ZAR"
 )
@@ -40,7 +40,7 @@ _Format = Annotated[str, about("The form of a date or time, as for `strptime`.",
 _Separator = Annotated[Literal[".", ","], about("What precedes the fraction of a number.", ",")]
 
 
-class FieldType(PluginOptions, kw_only=True):
+class TypeOptions(PluginOptions, kw_only=True):
     """The long form of a type."""
 
     type: _Type
@@ -148,9 +148,9 @@ class FieldConverter(msgspec.Struct, frozen=True):
     selector: FieldSelector
 
     @classmethod
-    def parse(cls, text: str | FieldType, selector: FieldSelector) -> "FieldConverter":
-        if isinstance(text, FieldType):
-            text, selector = text.type, msgspec.structs.replace(selector, **msgspec.structs.asdict(text))
+    def parse(cls, text: str | TypeOptions, selector: FieldSelector) -> "FieldConverter":
+        if isinstance(text, TypeOptions):
+            return cls.parse(text.type, msgspec.structs.replace(selector, **msgspec.structs.asdict(text)))
         parsed = parse_type(text)
         return cls(parsed.children[0].type if parsed.kind == "list" and selector.all else parsed, selector)
 

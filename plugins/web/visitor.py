@@ -91,7 +91,9 @@ class PageFetcher:
                 return self._note_files(cached_page)
             return self._note_files(self._convert_response(url, response, start=start, is_rendered=browser is not None))
         except CollectError as error:
-            if any(part is not None and error is part.failure for part in (self._session, self._browser)):
+            if any(
+                part is not None and error is part.failure for part in (self._session, self._browser, self.extractor)
+            ):
                 raise
             return Dropped(FORBIDDEN_REASON, example=url) if error.code == "robots" else error
 
