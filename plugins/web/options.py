@@ -293,9 +293,9 @@ def _check_stream(stream: StreamOptions | CrawlOptions) -> None:
         if name in ("url", "depth") and not has_items(stream):
             raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
         check_selector("fields", selector, name)
-    for name, given in stream.types.items():
+    for name, kind in stream.types.items():
         try:
-            parse_type(given if isinstance(given, str) else given.type)
+            parse_type(kind if isinstance(kind, str) else kind.type)
         except ValueError as error:
             raise InvalidOption("types", str(error), key=name) from None
     if not (stream.jsonld or stream.table or (stream.detail and stream.detail.jsonld)):
