@@ -137,6 +137,14 @@ class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
     sort: str
 
 
+class RecordAuditEntry(Call[None], name="audit-record"):
+    """A service -> its own node: record a change that no request has made."""
+
+    who: str
+    operation: str
+    on: str
+
+
 class ExpireAuditEntries(Call[int], name="audit-expire"):
     """Retention -> audit: delete a tenant's entries from `before` this time. `plan`: only count. Answer: how many."""
 

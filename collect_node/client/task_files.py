@@ -36,12 +36,13 @@ def load_tasks(task: TaskInput) -> list[dict[str, Any]]:
 def _embed_manifest(task: Any, folder: Path) -> Any:
     """Put the Airbyte manifest and its components into the task, so that the nodes need no copy of the files.
 
-    A path is relative to `folder` or to the current folder. If the file is not there, the path stays for the node.
+    A path is relative to `folder` or to the current folder. If the file is not there, or is too large for a task, the
+    path stays for the node.
     """
     source = task.get("source") if isinstance(task, dict) else None
     if not isinstance(source, dict) or source.get("plugin") != "airbyte":
         return task
-    from collect_node.plugin.embedded import embed_file, is_embedded
+    from collect_node.plugin.embedded import MAX_EMBEDDED_BYTES, embed_file, is_embedded
 
     for option in ("manifest", "components"):
         path = source.get(option)
@@ -52,7 +53,8 @@ def _embed_manifest(task: Any, folder: Path) -> Any:
             content = file.read_bytes()
         except OSError as error:
             raise InvalidInput(f"the {option} {file} cannot be read: {error.strerror}") from None
-        source[option] = embed_file(content)
+        if len(embedded := embed_file(content)) <= MAX_EMBEDDED_BYTES:
+            source[option] = embedded
         if b"class_name" in content and (beside := file.with_name("components.py")).is_file():
             source.setdefault("components", str(beside.absolute()))
     return task

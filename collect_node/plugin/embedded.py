@@ -8,6 +8,8 @@ import lzma
 
 PREFIX = "data:application/x-xz;base64,"
 MAX_BYTES = 8 << 20
+MAX_EMBEDDED_BYTES = 63 << 10
+"""A task may have 64 KiB."""
 
 
 def is_embedded(value: str) -> bool:

@@ -136,6 +136,8 @@ class CreatedAccessToken(AccessToken, kw_only=True):
 class AuditEntry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A request that changed something, or that was refused because of its token or role.
 
+    A secret that a connector has replaced is recorded too, with its task as `who` and an empty `address`.
+
     - `who`, `tenant`: the name and tenant of the token. `who` is absent if there was no valid token.
     - `on`: the object of the operation, such as a task.
     - `status`, `node`: the HTTP status of the response, and the name of the node that sent it.

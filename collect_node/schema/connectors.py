@@ -31,10 +31,10 @@ class ConnectorDetails(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ConnectorStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A connector on one node. `versions`: its packages, without dependencies. `reason`: why it is not ready."""
+    """A connector on one node. `packages`: with versions, without dependencies. `reason`: why it is not ready."""
 
     name: str
     node: str
     state: Literal["ready", "installing", "failed", "not allowed", "not installed", "no answer"]
-    versions: str = ""
+    packages: str = ""
     reason: str = ""

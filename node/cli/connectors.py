@@ -106,6 +106,8 @@ def install_connector(
         pinned = _install_here(own, name, release, None, allow_components=allow_components)
         if _is_shareable(pinned):
             call_mesh(endpoint, lambda client: client.install_connector(name, pinned.packages, pins=pinned.pins))
+        else:  # the node would go back to the versions that are pinned
+            call_mesh(endpoint, lambda client: _remove_from_mesh(client, name))
     statuses = call_mesh(endpoint, lambda client: _wait_for_nodes(client, name))
     print_items(statuses, msgspec.structs.asdict, "table")
     expected = [status for status in statuses if status.state != "not allowed"]
@@ -188,18 +190,8 @@ def remove_connector(name: Name, /, *, host: Host = ANY_HOST, endpoint: Endpoint
 
         collect connectors remove target-jsonl
     """
-
-    async def remove_from_mesh(client: AsyncClient) -> bool:
-        try:
-            await client.remove_connector(name)
-        except ProblemError as error:
-            if error.problem.status != 404:
-                raise
-            return False
-        return True
-
     _check_name(name)
-    removed = _ask_mesh(host, endpoint, remove_from_mesh)
+    removed = _ask_mesh(host, endpoint, lambda client: _remove_from_mesh(client, name))
     programs = host.load_programs() if removed is None else _find_own_node(endpoint)
     if programs is not None and (programs.folder / name).is_symlink():
         _change_environment(programs.folder / name, None)
@@ -272,6 +264,16 @@ async def _request_install(client: AsyncClient, name: str, release: ConnectorRel
             raise
         return format_problem(error.problem)
     return ""
+
+
+async def _remove_from_mesh(client: AsyncClient, name: str) -> bool:
+    try:
+        await client.remove_connector(name)
+    except ProblemError as error:
+        if error.problem.status != 404:
+            raise
+        return False
+    return True
 
 
 async def _wait_for_nodes(client: AsyncClient, name: str) -> list[ConnectorStatus]:

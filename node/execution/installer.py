@@ -31,7 +31,7 @@ from node.execution.programs import (
     read_installation,
     split_requirement,
 )
-from plugins.bridges.process import INHERITED_VARIABLES
+from plugins.bridges.process import INHERITED_VARIABLES, MANIFEST_COMMAND
 
 INSTALL_TIMEOUT = 1200.0
 """Seconds for pip. It may have to compile a package."""
@@ -39,8 +39,14 @@ PROBE_TIMEOUT = 60.0
 """Seconds for a connector to describe itself."""
 MAX_DETAILS_BYTES = 1 << 20
 """The description must fit into a message between nodes."""
-MANIFEST_COMMAND = "source-declarative-manifest"
-"""The command of airbyte-cdk that runs manifests."""
+_CODE_MANIFEST = """
+version: 6.0.0
+type: DeclarativeSource
+check: {type: CheckStream, stream_names: [a]}
+spec: {type: Spec, connection_specification: {type: object}}
+streams: [{type: DeclarativeStream, name: a, retriever: {type: CustomRetriever, class_name: this.Retriever}}]
+"""
+"""A manifest that names Python code. The module `this` prints the Zen of Python when it is imported."""
 _PIP_VARIABLES = re.compile(r"PATH|TMPDIR|NETRC|PIP_\w+|XDG_\w+")
 _LOGIN = re.compile(r"(?<=://)[^/@\s]+@")
 
@@ -75,7 +81,10 @@ class Installer:
             raise InstallError(f"{error.filename}: {error.strerror}") from None
 
     async def build_environment(self, release: ConnectorRelease, *, allow_components: bool = False) -> Path:
-        """Return a complete environment for the release, which tasks do not use yet. Raises InstallError."""
+        """Return a complete environment for the release, which tasks do not use yet. Raises InstallError.
+
+        `allow_components`: the owner of the host lets manifests bring code. A local installation records it.
+        """
         for folder in self._list_environments():
             with contextlib.suppress(OSError, ValueError):
                 if self._from_mesh and (built := read_installation(folder)).from_mesh and built.release == release:
@@ -85,13 +94,15 @@ class Installer:
         try:
             pins = await self._install_packages(folder, release)
             command, versions = await asyncio.to_thread(self._find_command, folder, release)
+            if command == MANIFEST_COMMAND and self._from_mesh and not allow_components:
+                await _check_code_refused(folder / "bin" / command, versions)
             record = Installation(
                 release=ConnectorRelease(packages=release.packages, pins=release.pins or pins),
                 command=command,
                 versions=versions,
                 details=await _describe_connector(folder / "bin" / command),
                 from_mesh=self._from_mesh,
-                allows_components=allow_components,
+                allows_components=allow_components and not self._from_mesh,
             )
             (folder / RECORD_FILE).write_bytes(msgspec.json.encode(record))
         except BaseException:
@@ -232,6 +243,17 @@ def format_versions(environment: Path, requirements: Sequence[str] = ()) -> str:
 # ---- what a connector says about itself
 
 
+async def _check_code_refused(file: Path, versions: str) -> None:
+    """Older releases of airbyte-cdk call any Python function that a manifest names, and cannot be told not to."""
+    arguments = ("discover", "--config", "config.json", "--manifest-path", "manifest.yaml")
+    outcome = await _probe_connector(file, *arguments, seconds=INSTALL_TIMEOUT)
+    if "Zen of Python" in outcome.output + outcome.errors:
+        raise InstallError(
+            f"{versions} runs any Python code that a manifest names; install a newer version, or set "
+            "allow_components = true in [exec] of node.toml"
+        )
+
+
 async def _describe_connector(file: Path) -> ConnectorDetails:
     if file.name == MANIFEST_COMMAND:
         return ConnectorDetails(plugin="airbyte", runs_manifests=True)
@@ -274,11 +296,12 @@ async def _describe_singer(file: Path) -> ConnectorDetails:
     return ConnectorDetails(plugin="singer", options=options, streams=_parse_streams(catalog))
 
 
-async def _probe_connector(file: Path, *arguments: str) -> _Outcome:
+async def _probe_connector(file: Path, *arguments: str, seconds: float = PROBE_TIMEOUT) -> _Outcome:
     """Run the connector with an empty configuration. Raises InstallError if it cannot even be imported."""
     with tempfile.TemporaryDirectory(prefix="collect-") as folder:
         Path(folder, "config.json").write_text("{}")  # noqa: ASYNC240 -- two bytes
-        outcome = await _run_program([file, *arguments], _list_harmless_variables(), Path(folder), PROBE_TIMEOUT)
+        Path(folder, "manifest.yaml").write_text(_CODE_MANIFEST)  # noqa: ASYNC240 -- a few lines
+        outcome = await _run_program([file, *arguments], _list_harmless_variables(), Path(folder), seconds)
     last = outcome.errors.strip().rpartition("\n")[2]
     if outcome.status and last.startswith(("ModuleNotFoundError", "ImportError", "SyntaxError")):
         remedy = "add --package 'setuptools<81'" if "pkg_resources" in last else "add what it lacks with --package"

@@ -1,6 +1,6 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
-import contextlib
+import errno
 import functools
 import shlex
 import time
@@ -536,8 +536,12 @@ class JobPlugins:
             return False
         self.secret_values.add(value)
         if self._host.ask is not None:
-            with contextlib.suppress(Refused):
+            try:
                 await self._host.ask(ReplaceSecret(reference["secret"], value, self.key.task))
+            except Refused as refused:
+                if refused.problem.status == 403:
+                    raise PermissionError(errno.EPERM, refused.problem.detail) from None
+            else:
                 return True
         self._host.secrets.replace_value(reference["secret"], value)
         return True

@@ -31,7 +31,7 @@ _NAME = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,98}[A-Za-z0-9])?"
 _VERSION = r"[0-9][A-Za-z0-9.!+*_-]{0,63}"
 _BOUND = rf"(?:[=!~<>]=|[<>]){_VERSION}"
 _REQUIREMENT = re.compile(rf"({_NAME})((?:\[{_NAME}(?:,{_NAME}){{0,9}}\])?(?:{_BOUND}(?:,{_BOUND}){{0,4}})?)")
-_PIN = re.compile(rf"{_NAME}=={_VERSION}")
+_PIN = re.compile(rf"{_NAME}=={_VERSION.replace('*', '')}")
 _ARCHIVE = re.compile(r"\.(whl|zip|tar|t[gblx]z|gz|bz2|xz|lz|lzma)(\[|$)", re.IGNORECASE)
 REQUIREMENT_SCHEMA, PIN_SCHEMA = (
     {"pattern": rf"^(?!.*{_ARCHIVE.pattern}){form.pattern}$"} for form in (_REQUIREMENT, _PIN)
@@ -73,6 +73,13 @@ def check_release(release: ConnectorRelease) -> None:
         split_requirement(text)
     if loose := [pin for pin in release.pins if not _PIN.fullmatch(pin)]:
         raise ValueError(f"the pin {loose[0]!r} is not of the form NAME==VERSION")
+
+
+def check_pinned_release(release: ConnectorRelease) -> None:
+    """Raise ValueError unless the release can be a setting. Without pins, each node would choose its own versions."""
+    check_release(release)
+    if not release.pins:
+        raise ValueError("pins is empty; `collect connectors install` finds and stores them")
 
 
 class ProgramRules(msgspec.Struct, frozen=True):
@@ -140,9 +147,9 @@ class Programs(Mapping[str, Program]):
     def describe_status(self, name: str, node: str) -> ConnectorStatus:
         versions = installed.versions if (installed := self.find_installation(name)) else ""
         if name in self.find_executables():
-            return ConnectorStatus(name=name, node=node, state="ready", versions=versions)
+            return ConnectorStatus(name=name, node=node, state="ready", packages=versions)
         state: Literal["not installed", "not allowed"] = "not installed" if name in self else "not allowed"
-        return ConnectorStatus(name=name, node=node, state=state, versions=versions)
+        return ConnectorStatus(name=name, node=node, state=state, packages=versions)
 
     def list_offers(self) -> frozenset[str]:
         """List the programs as `get_program_name` names them for the tasks that can run here."""

@@ -8,6 +8,7 @@ joins or returns catches up by itself. A node offers a connector only while it h
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -27,7 +28,13 @@ from node.config.setting import Setting
 from node.config.values import PROGRAM
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
 from node.execution.installer import INSTALL_TIMEOUT, Installer, InstallError
-from node.execution.programs import PIN_SCHEMA, REQUIREMENT_SCHEMA, check_release, read_installation
+from node.execution.programs import (
+    PIN_SCHEMA,
+    REQUIREMENT_SCHEMA,
+    check_pinned_release,
+    check_release,
+    read_installation,
+)
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
@@ -47,7 +54,7 @@ CONNECTORS: Setting[ConnectorRelease | None] = Setting(
     ConnectorRelease,
     None,
     "The packages and pinned versions of a connector. Change them with `collect connectors install`.",
-    check=check_release,
+    check=check_pinned_release,
 )
 
 log = get_logger(__name__)
@@ -138,7 +145,9 @@ class ConnectorService(Service):
     async def get_connector(self, name: ConnectorName) -> ConnectorDetails:
         """Get the options and the streams of a connector."""
         if (details := await self._fetch_details(name)) is None:
-            raise build_not_found(f"no live node has the connector {name!r}; `collect connectors list` names them")
+            raise build_not_found(
+                f"no live node has a description of {name!r}; it is made by `collect connectors install {name}`"
+            )
         return details
 
     @put("/v1/connectors/{name}", role="admin", problems=(409, 412, 503))
@@ -226,10 +235,12 @@ class ConnectorService(Service):
         return None
 
     async def _check_configs(self, _tenant: str, specs: Sequence[bytes]) -> None:
+        known: dict[str, ConnectorDetails | None] = {}
         for data in specs:
             for pointer, table in list_connector_tables(decode_spec(data)) if b'"program"' in data else ():
-                details = await self._fetch_details(table["program"])
-                if problems := await asyncio.to_thread(check_connector_config, table, details, pointer):
+                if (name := table["program"]) not in known:
+                    known[name] = await self._fetch_details(name)
+                if problems := await asyncio.to_thread(check_connector_config, table, known[name], pointer):
                     raise build_validation_error(problems)
 
     # ---- calls
@@ -246,7 +257,7 @@ class ConnectorService(Service):
                 raise build_refusal(409, "not-allowed", "its node.toml does not allow these packages")
             installer = Installer(self._programs.folder / call.name, from_mesh=True)
             async with installer.lock_environments():
-                return read_installation(await installer.build_environment(call.release)).release
+                return read_installation(await self._build_environment(installer, call.release)).release
         except (InstallError, ValueError) as error:
             raise build_refusal(422, "not-installed", str(error)) from None
 
@@ -314,17 +325,25 @@ class ConnectorService(Service):
                     self._announce_offers()
             await asyncio.sleep(SYNC_INTERVAL)
 
+    async def _build_environment(self, installer: Installer, release: ConnectorRelease) -> Path:
+        return await installer.build_environment(release, allow_components=self._programs.rules.allow_components)
+
     async def _update_environment(self, name: str) -> None:
+        """Install, upgrade or remove a connector, unless the setting or a command on this host makes that needless."""
         installer, release = Installer(self._programs.folder / name, from_mesh=True), self._releases.get(name)
         if release is None or self._programs.list_refused_packages(release):
             with contextlib.suppress(InstallError):  # it is not offered meanwhile
                 async with installer.lock_environments():
-                    await installer.activate_environment(None)
-                log.info("a connector was removed", connector=name)
+                    if name in self._list_pending():
+                        await installer.activate_environment(None)
+                        log.info("a connector was removed", connector=name)
             return
         try:
             async with installer.lock_environments():
-                await installer.activate_environment(await installer.build_environment(release))
+                environment = await self._build_environment(installer, release)
+                if self._releases.get(name) != release or self._has_release(name, release):
+                    return
+                await installer.activate_environment(environment)
         except InstallError as error:
             delay = min(2 * self._failures[name].delay, LAST_RETRY) if name in self._failures else FIRST_RETRY
             self._failures[name] = _Failure(release, str(error), delay, read_boottime() + delay)

@@ -226,6 +226,7 @@ class PluginChecker:
         if not (used := list_secrets(plugin.Options, given)):
             return
         tenant = self.context.tenant
+        binding = "" if "program" in given else " --host HOST"  # a program gets no secret that is bound to hosts
         for name in used:
             if tenant and name not in self.context.secrets and not owns_secret(tenant, name):
                 problems.add(
@@ -246,7 +247,7 @@ class PluginChecker:
                     pointer,
                     f"no live node has the secret {redact_value(name)!r}",
                     allowed=sorted(self.context.secrets),
-                    remedy=f"store it on the nodes: collect secrets set {name} --host HOST",
+                    remedy=f"store it on the nodes: collect secrets set {name}{binding}",
                 )
         for name, allowed in self.context.bindings:
             reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None

@@ -26,6 +26,8 @@ from collect_node.plugin.options import AnySecret, about
 from plugins.bridges.rotation import ConfigWatcher
 
 CONFIG_FILE = "config.json"
+MANIFEST_COMMAND = "source-declarative-manifest"
+"""The command of airbyte-cdk that runs manifests."""
 READ_BYTES = 1 << 20
 """Bytes per read. The program blocks once twice this amount is unread."""
 MAX_LINE_BYTES = 64 << 20

@@ -78,7 +78,7 @@ class ConfigWatcher:
             is_secret = await context.replace_secret(("config", *path), value)
             problem = "" if is_secret else f'the task has it as plain text; write {path[-1]} = {{ secret = "NAME" }}'
         except OSError as error:
-            is_secret, problem = True, f"this node cannot write it: {error.strerror}"
+            is_secret, problem = True, f"this node cannot replace the secret ({error.strerror})"
         if not (is_secret or REFRESH_TOKEN.search(option)):
             return
         table = context.options.config  # the next start of the program gets the new value

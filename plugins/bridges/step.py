@@ -3,15 +3,16 @@
 import re
 from collections.abc import Iterable, Mapping
 
-from collect_node.plugin import InvalidOption, Plugin, PluginOptions, Retryable
+from collect_node.plugin import InvalidOption, Permanent, Plugin, PluginOptions, Retryable
 from collect_node.plugin.options import MaybeSecret
-from plugins.bridges.process import Invocation, ProgramProcess
+from plugins.bridges.process import MANIFEST_COMMAND, Invocation, ProgramProcess
 
 MAX_OUTPUT_BYTES = 64 << 10
 """How much of the end of the output is kept."""
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _RESERVED_VARIABLE = re.compile(
     r"(COLLECT_|LD_|DYLD_|PYTHON|PERL|RUBY|BASH_|_?JAVA_).*|PATH|HOME|TMPDIR|ENV|SHELLOPTS|PS4|NODE_OPTIONS|GCONV_PATH"
+    r"|AIRBYTE_ENABLE_UNSAFE_CODE"
 )
 """Variables that the node sets, or with which a task could make an allowed program load other code."""
 
@@ -46,6 +47,12 @@ class ProgramStep(Plugin[ProgramStepOptions]):
 
     async def run_program(self, variables: Mapping[str, str]) -> None:
         """Run the program with these further variables. Raises Retryable if it fails."""
+        program = self.context.programs.get(self.options.program)
+        if program and program.command[0].endswith(MANIFEST_COMMAND) and not program.allows_components:
+            raise Permanent(
+                f"as a step, {self.options.program} could run any Python code; see exec.allow_components",
+                code="program",
+            )
         invocation = Invocation(self.options.args, variables={**self.options.env, **variables}, merges_output=True)
         async with ProgramProcess(self.context, invocation) as process:
             if failure := await process.wait_for_exit(self._keep_output):

@@ -1,5 +1,7 @@
 """What the mesh may ask pip for, the check of a connector's options, and manifests that travel with their task."""
 
+import hashlib
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -8,6 +10,7 @@ import pytest
 from collect_node.client.task_files import load_tasks
 from collect_node.plugin.embedded import MAX_BYTES, embed_file, extract_file
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease
+from node.execution.installer import InstallError, _check_code_refused
 from node.execution.programs import ProgramRules, Programs, check_release
 from node.spec.connector_config import check_connector_config
 
@@ -40,6 +43,11 @@ def test_a_release_has_only_names_and_versions(package: str) -> None:
             check_release(release)
 
 
+def test_a_pin_is_one_version() -> None:
+    with pytest.raises(ValueError, match="NAME==VERSION"):
+        check_release(ConnectorRelease(packages=("tap-x==1.*",), pins=("tap-x==1.*",)))
+
+
 def test_each_package_must_be_listed() -> None:
     release = ConnectorRelease(packages=("Tap_X[s3]>=1,<2", "target.csv==1.0", "target-csv-evil", "my-tap-x"))
     check_release(release)
@@ -70,6 +78,17 @@ def test_a_task_takes_its_manifest_and_components_along(tmp_path: Path) -> None:
     source = load_tasks(tmp_path / "shop.toml")[0]["source"]
     assert [extract_file(source[key]).decode() for key in ("manifest", "components")] == [MANIFEST, "class Orders: ..."]
     assert load_tasks(tmp_path / "elsewhere.toml")[0]["source"]["manifest"] == "elsewhere.yaml"
+    (tmp_path / "shop.yaml").write_text(hashlib.shake_128().hexdigest(60_000))
+    assert load_tasks(tmp_path / "shop.toml")[0]["source"]["manifest"] == "shop.yaml"
     for wrong in (embed_file(bytes(MAX_BYTES + 1)), source["manifest"][:-12]):
         with pytest.raises(ValueError, match="damaged, or larger"):
             extract_file(wrong)
+
+
+@pytest.mark.slow
+async def test_a_release_of_airbyte_cdk_that_imports_what_a_manifest_names_is_refused(tmp_path: Path) -> None:
+    script = r"""module=$(sed -n 's/.*class_name: \([a-z]*\).*/\1/p' "$5"); exec "$PYTHON" -IS -c "import $module" """
+    (file := tmp_path / "cdk").write_text(f"#!/bin/sh\nPYTHON='{sys.executable}'\n{script}\n")
+    file.chmod(0o700)
+    with pytest.raises(InstallError, match="allow_components"):
+        await _check_code_refused(file, "airbyte-cdk 7.0.0")

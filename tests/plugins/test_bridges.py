@@ -31,6 +31,7 @@ from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
+from plugins.bridges.step import ProgramStep
 from plugins.option_decoding import OptionErrors, decode_options
 from tests.node.transport.kit import wait_until
 
@@ -417,3 +418,14 @@ async def test_components_run_only_if_the_node_allows_them(bridge: Bridge) -> No
     source = await bridge.make_plugin(AirbyteSource, manifest="streams: []\n", components="import os\n")
     with pytest.raises(Permanent, match="allow_components"):
         await read_batches(source)
+
+
+async def test_a_step_cannot_make_airbyte_run_components(bridge: Bridge) -> None:
+    table = {"program": "cdk", "args": ["read", "--components-path", "mine.py"], "env": {}, "timeout": 60}
+    with pytest.raises(OptionErrors, match="cannot set the variable"):
+        decode_options(ProgramStep.Options, table | {"env": {"AIRBYTE_ENABLE_UNSAFE_CODE": "true"}})
+    step, programs = ProgramStep(), {"cdk": Program(("/cdk/bin/source-declarative-manifest",))}
+    options = decode_options(ProgramStep.Options, table)
+    await step.initialize(msgspec.structs.replace(bridge.context, options=options, programs=programs))
+    with pytest.raises(Permanent, match="allow_components"):
+        await step.run_program({})

@@ -105,6 +105,10 @@ async def test_a_tap_installed_through_one_node_runs_on_a_node_that_joins_later(
             await client.submit_task({"tenant": "sales", "source": SOURCE, "sink": SINK})
         assert "an isolated tenant cannot run programs" in str(refused.value.problem)
 
+        with pytest.raises(ProblemError) as refused:
+            await client.change_settings({"connectors.tap-shop": {"packages": ["tap-shop"]}})
+        assert "pins is empty" in str(refused.value.problem)
+
         # The pinned version is missing from the index for a while. The new node must not take the newer one.
         pinned = build_wheel(index, "shop-library", "1.0")
         build_wheel(index, "shop-library", "2.0")
@@ -123,6 +127,15 @@ async def test_a_tap_installed_through_one_node_runs_on_a_node_that_joins_later(
         later = {"placement": {"nodes": ["c"]}, "sink": SINK | {"path": "later.db"}}
         assert await collect_on(mesh, a, **later) == ("c", "1.0")
         assert (mesh.root / "valid-token").read_text() == "first-token++"
+
+        assert "replace_secret" in (await run_collect(mesh.root, "access", "audit", "--url", a.url, "-o", "json"))[1]
+
+        # The tap replaces the secret of a tenant. That is refused, so the next start gets the first value again.
+        await client.store_secret("sales.TOKEN", "first-token++")
+        foreign = {"source": SOURCE | {"config": {"refresh_token": {"secret": "sales.TOKEN"}}}}
+        await collect_on(mesh, a, **foreign, sink=SINK | {"path": "foreign.db"})
+        (mesh.root / "valid-token").write_text("first-token++")
+        await collect_on(mesh, a, **foreign, sink=SINK | {"path": "again.db"})
 
         await client.remove_connector("tap-shop")
         await wait_for_state(client, "c", None)

@@ -20,7 +20,7 @@ from structlog import get_logger
 from collect_node.schema.access import AuditEntry
 from node.api.context import CALLER, CHANGE
 from node.api.route import get_route
-from node.calls import Call, handles
+from node.calls import Call, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.services.audit.chain import AuditChain, LogTampered
@@ -118,6 +118,13 @@ class AuditJournal:
             if allowance.latest is not None:
                 return
         self._entries.append(entry)
+        self.waiting.set()
+
+    def record_change(self, change: RecordAuditEntry) -> None:
+        at = format_timestamp(read_wall_ms())
+        self._entries.append(
+            AuditEntry(at=at, who=change.who, address="", operation=change.operation, on=change.on, status=200)
+        )
         self.waiting.set()
 
     def record_skipped_requests(self, *, stopping: bool = False) -> None:

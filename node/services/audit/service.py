@@ -16,7 +16,7 @@ from node.api.request import PageSize, TenantFilter
 from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, ExpireAuditEntries, handles
+from node.calls import Call, ExpireAuditEntries, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.problems import Refused, build_parameter_error, build_refusal
@@ -114,6 +114,10 @@ class AuditService(Service):
         """Add an error for each dead node, and sort by the names of the nodes."""
         dead = [(node, NoAnswer("it is dead")) for node in self.host.list_dead_nodes()]
         return sorted([*outcomes, *dead], key=lambda pair: pair[0])
+
+    @handles
+    async def _record_entry(self, call: RecordAuditEntry) -> None:
+        self._journal.record_change(call)
 
     @handles
     async def _verify_log(self, _: VerifyAuditLog) -> tuple[int, str]:

@@ -21,14 +21,16 @@ from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
 from collect_node.schema.connections import ALL_NODES, ConnectionInfo
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.calls import Call, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
+from node.config.setting import TENANTS
 from node.execution.plugin_calls import ReplaceSecret
-from node.execution.secrets import UNSHARED_FOLDER
+from node.execution.secrets import UNSHARED_FOLDER, is_valid_secret_name
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion
 from node.service import ServiceHost
+from node.spec.tenant_grants import DEFAULT, owns_secret
 from state.storage.cipher import Undecryptable
 from state.storage.durable import replace_file
 
@@ -163,7 +165,11 @@ class SecretDistribution:
 
     @handles
     async def _replace_secret(self, call: ReplaceSecret) -> None:
-        """Store a rotated value. If this is refused, the job keeps the value on this host."""
+        """Store a rotated value. If this fails with another status than 403, the job keeps the value on this host."""
+        self._check_replaceable(call.name)
+        await self._share_replacement(call)
+
+    async def _share_replacement(self, call: ReplaceSecret) -> None:
         host, name = self._host, call.name
         if host.secrets.find_env_variable(name) is not None:
             outcomes = await host.collect_outcomes(ReplaceVariable(name, call.value), within=TIMEOUT)
@@ -180,6 +186,16 @@ class SecretDistribution:
         if host.config.node.name not in stored:
             raise build_refusal(507, "not-durable", f"the secret {name} was not stored")
         log.info("a connector has replaced a secret", secret=name, task=call.task, nodes=stored)
+        who = f"task {call.task}" if call.task else "a trial or a copy"
+        await host.rpc.call_local(RecordAuditEntry(who, "replace_secret", f"/v1/secrets/{name}"))
+
+    def _check_replaceable(self, name: str) -> None:
+        """Refuse what an admin has reserved. The author of a task chooses which secret its connector replaces."""
+        tenants = self._host.settings.get_all_values(TENANTS).keys() - {DEFAULT}
+        if owner := next((tenant for tenant in tenants if owns_secret(tenant, name)), None):
+            raise build_refusal(403, "forbidden", f"the secret {name} belongs to the tenant {owner}")
+        if not is_valid_secret_name(name) or self._host.secrets.read_hosts(name) is not None:
+            raise build_refusal(403, "forbidden", f"the secret {name} is bound to hosts")
 
     @handles
     async def _replace_variable(self, call: ReplaceVariable) -> bool:
@@ -197,7 +213,7 @@ class SecretDistribution:
             with contextlib.suppress(Refused, Retryable, OSError):
                 known = self.catalog.get(marker.name.encode())
                 if known is not None and known.at_ms < marker.stat().st_mtime * 1000:
-                    await self._replace_secret(ReplaceSecret(marker.name, self._host.secrets.get(marker.name), ""))
+                    await self._share_replacement(ReplaceSecret(marker.name, self._host.secrets.get(marker.name), ""))
                 marker.unlink()
 
     # ---- applying a change
