@@ -10,6 +10,7 @@ other spellings of an address cannot bypass them. The rules are checked in this 
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import os
 import re
@@ -229,6 +230,7 @@ def get_route(network: context.Network | None) -> Route:
     return network.route if isinstance(network, NetworkRules) else DIRECT
 
 
+@functools.lru_cache(maxsize=256)  # it runs for every HTTP request
 def require_valid_host(host: str) -> None:
     """Raise Permanent (code "network"). Servers name hosts too: in links, SRV records and lists of replicas."""
     try:

@@ -1,8 +1,8 @@
 """Install third-party programs with `collect connectors install`, once."""
 
+import subprocess
+import sys
 from pathlib import Path
-
-from node.cli.app import run_command
 
 DATA = Path(__file__).parents[2] / ".venv-connectors"
 PACKAGES = {
@@ -22,5 +22,6 @@ def ensure_installed(name: str) -> Path:
     file = DATA / "connectors" / name / "bin" / name
     if not file.exists():
         packages = [f"--package={package}" for package in PACKAGES[name].split()]
-        assert run_command(["connectors", "install", name, *packages, "--data-dir", str(DATA)]) == 0
+        command = [str(Path(sys.executable).with_name("collect")), "connectors", "install", name, *packages]
+        subprocess.run([*command, "--data-dir", str(DATA)], check=True)  # this process may run an event loop
     return file
