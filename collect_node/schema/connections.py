@@ -131,6 +131,7 @@ class ConnectionStream(msgspec.Struct, kw_only=True):
 
     - `cursor`: the column that seems to hold the time of the last change, or null. `cursors`: all that could be one.
     - `skipped`: why a task for the whole database cannot copy it, or "".
+    - `bytes`: its size on the server without indexes, or null if that is not known.
     """
 
     name: str
@@ -139,15 +140,18 @@ class ConnectionStream(msgspec.Struct, kw_only=True):
     cursor: str | None = None
     cursors: list[str] = []
     skipped: str = ""
+    bytes: int | None = None
 
 
 class ConnectionTest(msgspec.Struct, kw_only=True):
     """A successful test. `node` made the connection.
 
     `streams` is filled only if they were asked for. `schemas` then names the other SQL schemas that have tables.
+    Without them, `read_only` says why the user cannot create tables in the schema. Only PostgreSQL is asked for that.
     """
 
     node: str = ""
     note: str = ""
     streams: list[ConnectionStream] = []
     schemas: list[str] = []
+    read_only: str = ""

@@ -65,7 +65,7 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     note = f"only the first {MAX_STREAMS:,} are listed" if len(listing.streams) > MAX_STREAMS else ""
     if lists:
         return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
-    return ConnectionTest(note=await _describe_change_capture(plugins))
+    return ConnectionTest(note=await _describe_change_capture(plugins), read_only=listing.read_only)
 
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:
@@ -97,6 +97,9 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
             return ConnectionTest()  # the server has let us look for the queue
         if in_detail and plugin == "sql":
             await _add_sql_details(listing, cast("SqlSource", source))
+        elif plugin == "sql":
+            with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
+                listing.read_only = await cast("SqlSource", source).explain_read_only()
         elif in_detail and plugin == "mongodb" and listing.streams:
             collections = set(await source.list_streams())
             for stream in listing.streams:
@@ -119,7 +122,11 @@ async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None
     listing.schemas = await source.list_other_schemas()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(COUNT_TIMEOUT):
+            sizes: dict[str, int] = {}
+            with contextlib.suppress(CollectError):
+                sizes = await source.measure_tables()
             for stream in listing.streams:
+                stream.bytes = sizes.get(stream.name)
                 try:
                     count = await source.count_small_table(stream.name, 0 if stream.records else MAX_COUNTED_ROWS)
                     stream.records = stream.records or count

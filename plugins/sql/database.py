@@ -414,6 +414,14 @@ class Database(abc.ABC):
         """List the other schemas of this database that have tables."""
         return []
 
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:  # noqa: ARG002 -- for subclasses
+        """Estimate the bytes of the tables whose size the server knows."""
+        return {}
+
+    async def explain_read_only(self, schema: str | None) -> str:  # noqa: ARG002 -- for subclasses
+        """Say why the user cannot create tables in the schema. "": it can, or that is not known."""
+        return ""
+
     async def ensure_schema(self, schema: str) -> None:  # noqa: B027 -- on a server, an administrator creates it
         """Create the schema of a sink if it is missing."""
 

@@ -550,6 +550,13 @@ class Mysql(ServerDatabase):
         rows = await self.fetch_rows(statement, schema)
         return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
 
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:
+        statement = (
+            "SELECT table_name, data_length FROM information_schema.tables "
+            f"WHERE data_length > 0 AND table_schema = coalesce({PLACEHOLDER}, DATABASE())"
+        )
+        return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         source = self.quote_table(schema, name)
         try:

@@ -351,6 +351,31 @@ class Postgresql(ServerDatabase):
         )
         return [name for (name,) in await self.fetch_rows(statement, schema)]
 
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:
+        """Use the statistics, because `pg_table_size` would wait for locks."""
+        statement = (
+            "SELECT t.relname, (t.relpages::int8 + coalesce(toast.relpages, 0)) * current_setting('block_size')::int8 "
+            "FROM pg_class t LEFT JOIN pg_class toast ON toast.oid = t.reltoastrelid "
+            "WHERE t.relkind = 'r' AND t.relpages > 0 "
+            f"AND t.relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace"
+        )
+        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
+        return {name: size for name, size in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def explain_read_only(self, schema: str | None) -> str:
+        statement = (
+            "SELECT pg_is_in_recovery(), quote_ident(nspname), quote_ident(current_user), "
+            "has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') "
+            f"FROM pg_namespace WHERE nspname = coalesce({PLACEHOLDER}::text, current_schema()::text)"
+        )
+        for is_standby, name, user, may_create in await self.fetch_rows(statement, schema):
+            if is_standby:
+                return "the server is a read-only standby; connect to its primary"
+            if not may_create:
+                grant = f"GRANT USAGE, CREATE ON SCHEMA {name} TO {user}"
+                return f"the user {user} may not create tables in the schema {name}; run `{grant}`"
+        return ""
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         source = self.quote_table(schema, name)
         [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)

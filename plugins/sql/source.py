@@ -155,6 +155,12 @@ class SqlSource(Source[SqlSourceOptions]):
     async def list_other_schemas(self) -> list[str]:
         return await (await self._ensure_connected()).list_other_schemas(self.options.schema or "")
 
+    async def measure_tables(self) -> dict[str, int]:
+        return await (await self._ensure_connected()).measure_tables(self.options.schema)
+
+    async def explain_read_only(self) -> str:
+        return await (await self._ensure_connected()).explain_read_only(self.options.schema)
+
     async def count_small_table(self, name: str, limit: int) -> int | None:
         """Count the rows of a table. None: it has `limit` rows or more."""
         db = await self._ensure_connected()
