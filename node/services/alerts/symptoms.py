@@ -60,6 +60,14 @@ def _find_load_failure(task: LiveTask) -> str:
     return last.error if last is not None and last.state in ("failed", "partial") else ""
 
 
+def _is_streaming(task: LiveTask) -> bool:
+    """Check whether a run without an end is reading. It can never succeed, so that must end an earlier failure."""
+    source = task.effective.spec.source
+    if task.run is None or source.get("idle_timeout", source.get("idle")) != "never":
+        return False
+    return any(shard.reached is not None for shard in task.run.shards.list_begun_shards())
+
+
 def _list_run_warnings(task: LiveTask) -> list[str]:
     """List the warnings of the last run, and the values that it has not stored exactly."""
     if (last := _find_last_load(task)) is None:
@@ -94,7 +102,7 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     if task.desired.deleted or task.desired.paused or (task.effective.starts_itself and not task.recurring):
         return
     runs = list(task.past.recent.values())
-    if runs and (last := runs[-1].fact).state == "failed":
+    if runs and (last := runs[-1].fact).state == "failed" and not _is_streaming(task):
         yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical")
     elif failures := _find_load_failure(task):
         yield build_symptom("failed", normalize_error(failures), failures, severity="critical")
