@@ -150,7 +150,7 @@ async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: B
     await tab.visit("#/new")
     await tab.page.get_by_role("button", name="CSV").click()
     await tab.wait_for_text(f"The folder of this node is {node.root}.")
-    await tab.fill("/source/path", "good.csv")
+    await tab.fill("/source/path", f"{node.root}/good.csv")
     await tab.click("Test and continue")
     await tab.page.get_by_role("button", name="CSV").click()
     await tab.fill("/sink/path", "../by-form")

@@ -5,6 +5,7 @@ With PICTURES=FOLDER it saves the pictures of the documentation there.
 
 import asyncio
 import os
+import re
 import tomllib
 import uuid
 from collections.abc import AsyncIterator
@@ -46,8 +47,10 @@ INSERT INTO orders SELECT n, 1 + n % 480, n % 977 / 4.0, (ARRAY['paid', 'shipped
 INSERT INTO products SELECT 'SKU-' || n, 'Product ' || n, n * 1.25, '2024-02-01' FROM generate_series(1, 64) n;
 INSERT INTO countries VALUES ('DE', 'Germany'), ('PT', 'Portugal'), ('NO', 'Norway');
 INSERT INTO audit_log SELECT now(), 'login' FROM generate_series(1, 900);
+ANALYZE customers, orders, products, countries, audit_log;
 CREATE TABLE salaries (id int PRIMARY KEY);
 GRANT SELECT ON customers, orders, products, countries, audit_log TO locked;
+GRANT USAGE ON SCHEMA billing TO locked;
 """
 PLUGIN = '''
 from typing import Annotated, Literal
@@ -178,6 +181,7 @@ async def test_a_database_is_copied_and_its_password_repaired(
     await connect_to_shop(tab, shop)
     await pick_tables(tab)
     await review(tab, "new-destination")
+    await refuse_destinations(tab)
     await choose(tab, "Where should the data go?", "PostgreSQL")
     await tab.page.get_by_label("Connection", exact=True).select_option(label="New connection: PostgreSQL")
     await enter(tab, "URL", warehouse)
@@ -223,7 +227,7 @@ async def connect_to_shop(tab: BrowserTab, shop: str) -> None:
 
 async def pick_tables(tab: BrowserTab) -> None:
     await tab.wait_for_text("Which tables do you want?")
-    assert "3,200\tid" in " ".join((await tab.page.inner_text("[data-key=orders]")).split("\n"))
+    assert re.search(r"3,200\s+\d+ kB\s+id", await tab.page.inner_text("[data-key=orders]"))
     cursors = [await tab.page.get_by_label(f"Cursor of {name}").input_value() for name in ("orders", "audit_log")]
     assert cursors == ["updated_at", "None: copy in full"]
     assert await tab.page.get_by_label("salaries", exact=True).is_disabled()
@@ -238,6 +242,19 @@ async def pick_tables(tab: BrowserTab) -> None:
     await tab.wait_for_text("Where should the data go?")
 
 
+async def refuse_destinations(tab: BrowserTab) -> None:
+    await choose(tab, "Where should the data go?", "shop")
+    for schema, refusal in (
+        ("public", "This would overwrite the table countries of the source"),
+        ("missing", 'schema "missing" does not exist'),
+        ("billing", "GRANT USAGE, CREATE ON SCHEMA billing TO locked"),
+    ):
+        await enter(tab, "Schema", schema)
+        await tab.click("Test and continue")
+        await tab.wait_for_text(refusal)
+    await tab.click("Change destination")
+
+
 async def mask_columns(tab: BrowserTab) -> None:
     await tab.click("orders")
     await tab.page.locator(".preview code", has_text="numeric(10,2)").wait_for()
@@ -245,7 +262,11 @@ async def mask_columns(tab: BrowserTab) -> None:
     await tab.page.get_by_label("Action for phone").select_option(label="Drop")
     await tab.wait_for_text("not stored")
     await tab.page.get_by_label("Action for email").select_option(label="Mask: ***")
+    await tab.page.reload()
     await tab.page.locator(".preview tbody td", has_text="***").first.wait_for()
+    stored = await tab.page.evaluate("JSON.stringify(sessionStorage)")
+    assert "customers" in stored
+    assert "s3cr3t" not in stored
     await review(tab, "new-preview")
     await tab.click("Continue")
 
@@ -282,6 +303,11 @@ async def repair_password(client: AsyncClient, tab: BrowserTab, shop: str) -> No
     assert await wait_for_runs(client, "shop-to-warehouse", 3) == ["failed", "succeeded", "succeeded"]
 
 
+async def is_reported_failing(client: AsyncClient, name: str) -> bool:
+    problems = (await client.request("GET", "/v1/overview", dict))["problems"]
+    return any(each["name"] == name for group in problems if group["rule"] == "failed" for each in group["examples"])
+
+
 async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, postgresql_logical: str) -> None:
     source, copy = [await create_database(postgresql_logical, name) for name in ("stock", "mirror")]
     await execute(
@@ -299,7 +325,12 @@ async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, po
     await tab.page.get_by_label("Continuously").check()
     await tab.wait_for_text("The server is ready")
     await review(tab, "new-ready")
+    await execute(copy, "CREATE VIEW items AS SELECT 1 AS other")
     await start_task(tab, "stock")
+    await tab.wait_for_text("The last run failed")
+    await wait_until(lambda: is_reported_failing(site.client, "stock"), "the failure", 120, 0.3)
+    await execute(copy, "DROP VIEW items")
+    await tab.click("Retry")
 
     async def is_equal() -> bool:
         query = "SELECT id FROM items ORDER BY 1"
@@ -309,6 +340,11 @@ async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, po
     await wait_until(is_equal, "the first load", 120, 0.3)
     await execute(source, "DELETE FROM items WHERE id < 4; INSERT INTO items VALUES (20)")
     await wait_until(is_equal, "the changes", 120, 0.3)
+
+    async def has_recovered() -> bool:
+        return not await is_reported_failing(site.client, "stock") and "run failed" not in await tab.read_text()
+
+    await wait_until(has_recovered, "the end of the failure", 120, 0.3)
     await site.client.control_task("stock", "cancel")
 
 

@@ -17,7 +17,7 @@ export const onChange = (listener) => {
   notifyChange = listener;
 };
 
-/** Show a message for a while. `undo`: {label, work} adds a button. */
+/** Show a message for a while. `undo`: {label, work} adds a button. Returns a function that closes it. */
 export const say = (text, { bad = false, undo } = {}) => {
   const close = () => message.remove();
   const runUndo = () => {
@@ -30,6 +30,7 @@ export const say = (text, { bad = false, undo } = {}) => {
     h('button.plain', { onclick: close, 'aria-label': 'Close this message' }, '×'));
   document.getElementById('messages').append(message);
   setTimeout(close, undo ? MESSAGE_MS.undo : MESSAGE_MS[bad ? 'bad' : 'plain']);
+  return close;
 };
 
 /** Run `work`, show a refusal of the API as a message, and refresh the view. */
@@ -44,14 +45,14 @@ export const attempt = async (work) => {
 };
 
 /** Show a button that attempts `work`. `kind`: its classes. `role`: users without this role do not see it. */
-export const button = (label, work, { kind = '', disabled = false, role = 'viewer' } = {}) => {
+export const button = (label, work, { kind = '', disabled = false, role = 'viewer', title } = {}) => {
   const onclick = async ({ currentTarget: pressed }) => {
     pressed.disabled = true;
     await attempt(work);
     pressed.disabled = false;
     if (document.activeElement === document.body) pressed.focus({ preventScroll: true }); // disabling took the focus
   };
-  return hasRole(role) && h('button', { class: kind, disabled, onclick }, label);
+  return hasRole(role) && h('button', { class: kind, disabled, title, onclick }, label);
 };
 
 /**

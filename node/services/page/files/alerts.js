@@ -3,7 +3,7 @@
 import { asked, button, normalButton, say } from './act.js';
 import { get, post, remove } from './api.js';
 import { h } from './dom.js';
-import { card, emptyState, lasting, number, pageTitle, prose, state, table, when } from './show.js';
+import { card, emptyState, formatError, lasting, number, pageTitle, prose, state, table, when } from './show.js';
 
 const OPERATOR = { role: 'operator' };
 
@@ -31,7 +31,7 @@ const startSilence = async (alert) => {
 const renderExamples = ({ examples, count: total, rule }) => {
   const renderExample = ({ name, text, task }) => h('li', null,
     task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ',
-    prose(text),
+    prose(rule === 'failed' ? formatError(text) : text),
     rule === 'anomaly' && normalButton(task));
   const more = total > examples.length && h('li', null, `and ${number(total - examples.length)} more`);
   return examples.length > 0 && h('ul.quiet', null, examples.map(renderExample), more);

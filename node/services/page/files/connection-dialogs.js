@@ -91,7 +91,8 @@ export function hasPassword({ url }) {
 /** Ask for a new password. Resolves to the result of the test, if it has passed. */
 export function openPasswordChange(connection) {
   const input = h('input', { type: 'password', required: true, autocomplete: 'new-password' });
-  const content = drawField('New password', input, `For \`${connection.url}\`. Tasks use it from their next run on.`);
+  const effect = 'Tasks use it from their next run on. Pause and resume those that run continuously.';
+  const content = drawField('New password', input, `For \`${connection.url}\`. ${effect}`);
   const change = () => ask('PATCH', locateConnection(connection), JSON.stringify({ password: input.value }));
   return showChangeForm(`Change the password of ${connection.name}`, content, connection, change);
 }

@@ -7,7 +7,10 @@ import { hasPassword, openEditor, openNewConnection, openPasswordChange } from '
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
-import { badge, capitalize, card, count, emptyState, facts, pageTitle, state, table, when } from './show.js';
+import {
+  badge, capitalize, card, count, emptyState, facts, formatError, pageTitle, state, table, when,
+} from './show.js';
+import { isStreaming } from './task-cells.js';
 
 const USAGE_MAX_AGE_MS = 6000; // finding the tasks asks every node, so it is not repeated with each refresh
 const LISTED_TASKS = 200;
@@ -18,7 +21,7 @@ let usage = { address: '', readAt: 0, tasks: new Map() };
 
 const identify = ({ name, tenant }) => `${name}@${tenant}`;
 const getKind = ({ url }) => CONNECTION_KINDS[findKind(url)];
-const hasFailed = (task) => task.state === 'failed' || task.last_run === 'failed';
+const hasFailed = (task) => task.state === 'failed' || (task.last_run === 'failed' && !isStreaming(task));
 const linkTask = (task) =>
   h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
 
@@ -142,6 +145,7 @@ function drawDetails(connection, mesh) {
   const kind = getKind(connection);
   const tasks = listTasks(connection);
   return [
+    h('p.quiet', null, h('a', { href: '#/connections' }, 'Connections'), ` / ${connection.name}`),
     pageTitle(h('span.named', null, drawLogo(kind), connection.name), null,
       button('Test', () => runTest(connection), { role: 'operator' }),
       hasPassword(connection) && drawRepair(connection, mesh),
@@ -194,7 +198,7 @@ function drawTasks(connection, tasks) {
       linkTask(task),
       task.spec ? describeUse(task.spec) : '–',
       state(hasFailed(task) ? 'failed' : task.state ?? 'active'),
-      hasFailed(task) ? h('p.reason', null, task.last_error) : '–',
+      hasFailed(task) ? h('p.reason', null, formatError(task.last_error ?? '')) : '–',
     ],
   })));
 }

@@ -74,8 +74,8 @@ async function replayLetters(task, letters, correction = {}) {
     runs.push((await post(taskPath(task.id, 'retry'), { letters: chunk })).started_run);
   }
   if (!runs.length) return;
-  say(`Replaying ${count(letters.length, 'record')}…`);
-  const run = await waitForRun(task, runs.at(-1));
+  const closeMessage = say(`Replaying ${count(letters.length, 'record')}…`);
+  const run = await waitForRun(task, runs.at(-1)).finally(closeMessage);
   if (run) await reportReplay(task, letters, run);
   else say('The replay has not ended yet. You can follow it under Runs.');
 }

@@ -1,7 +1,9 @@
 // What the user has chosen in the wizard, and the task that follows from it. Nothing here draws or sends anything.
 
+import { findKind } from './catalog.js';
 import { chooseName } from './connection-form.js';
-import { TypedSecret } from './secrets.js';
+import { TypedSecret, decodeText } from './secrets.js';
+import { escapePattern } from './task-parts.js';
 
 const STREAM = '{stream}';
 const LAKES = ['delta', 'iceberg'];
@@ -71,8 +73,24 @@ export function proposeSinkOptions(draft, entry) {
   return { path: hasStreams(draft) ? `${folder}/${STREAM}` : folder };
 }
 
-/** Keep the characters `*?[` in the name of a table from acting as wildcards. */
-const escapePattern = (name) => name.replace(/[*?[]/g, '[$&]');
+/** Return a table of the source that the destination would overwrite, if there is one. */
+export function findOverwrittenTable(draft) {
+  const { source, sink, listing } = draft;
+  const locate = ({ connection, options, entry }) =>
+    connection?.url.replace(/^[^/]*\/\/([^@/]*@)?|\?.*/g, '').replace(/^localhost\b/, '127.0.0.1')
+      ?? `${entry.engine}:${options.path}`;
+  if (!hasTables(draft) || locate(source) !== locate(sink)) return undefined;
+  if ((sink.options.schema ?? findDefaultSchema(source.connection)) !== listing.schema) return undefined;
+  const names = listSelected(draft).map(({ name }) => name);
+  const pattern = sink.options[sink.entry.tableOption] ?? '';
+  return names.map((name) => pattern.split(STREAM).join(name)).find((written) => names.includes(written));
+}
+
+/** Return the schema that a connection uses unless another is named. */
+export function findDefaultSchema({ url }) {
+  const database = decodeText(url.split('?')[0].split('/').pop());
+  return { postgresql: 'public', mysql: database, duckdb: 'main', sqlite: 'main' }[findKind(url)] ?? '';
+}
 
 function buildEndpoint({ entry, connection, form, options }, taken) {
   const name = connection?.name ?? (form && chooseName(form, taken));

@@ -7,7 +7,9 @@ import {
   addConnection, createConnectionForm, drawConnectionFields, drawConnectionProblem, drawSkipTest, testConnection,
 } from './connection-form.js';
 import { h } from './dom.js';
-import { buildTask, createDraft, createEndpoint, hasTables, proposeSinkOptions } from './draft.js';
+import {
+  buildTask, createDraft, createEndpoint, findOverwrittenTable, hasStreams, hasTables, proposeSinkOptions,
+} from './draft.js';
 import { drawField, drawFields, drawSelect } from './form.js';
 import { readTables } from './new-tables.js';
 import { hasRole } from './role.js';
@@ -59,6 +61,7 @@ export function drawDestinationStep(wizard) {
   }
   const check = async () => {
     await connect(wizard, draft.sink);
+    await checkDestination(draft);
     await storeSecrets(buildTask(draft), wizard.ownTenant);
     await post('/v1/tasks/plan', buildTask(draft));
   };
@@ -66,7 +69,22 @@ export function drawDestinationStep(wizard) {
   return drawEndpointForm(wizard, 'sink', check, change);
 }
 
-function startEndpoint(entry, connection = null) {
+/** Refuse a destination that would overwrite the source, or in which no table can be created. */
+async function checkDestination(draft) {
+  const { connection, entry, options } = draft.sink;
+  const overwritten = findOverwrittenTable(draft);
+  if (overwritten) {
+    const detail = `This would overwrite the ${entry.tableOption} ${overwritten} of the source. `
+      + 'Choose another database or schema.';
+    throw new Problem({ status: 422, detail });
+  }
+  if (!connection || findKind(connection.url) !== 'postgresql') return;
+  const { read_only: detail } = await testConnection(connection, { schema: options.schema ?? '' });
+  if (detail) throw new Problem({ status: 422, detail });
+}
+
+/** Create an endpoint for an entry of the gallery. Without a saved connection, an admin gets a form for a new one. */
+export function startEndpoint(entry, connection = null) {
   const needsForm = !connection && !entry.isLocal && entry.kinds.length > 0 && hasRole('admin');
   return { ...createEndpoint(entry), connection, form: needsForm ? createConnectionForm(entry.kinds[0]) : null };
 }
@@ -83,14 +101,27 @@ async function connect(wizard, endpoint) {
     await testConnection(endpoint.connection);
   }
   await storeSecrets(endpoint.options, wizard.ownTenant);
+  if (usesNodeFolder(endpoint) && /^\//.test(endpoint.options.path)) await makePathRelative(endpoint);
+}
+
+/** A task has no absolute paths, but that is what a user copies from a terminal. */
+async function makePathRelative({ options, redraw }) {
+  const folder = await readNodeFolder();
+  if (!options.path.startsWith(`${folder}/`)) {
+    const detail = `The node reads and writes only in \`${folder}\`. Choose a path in that folder. `
+      + 'To allow another, add `[roots.NAME]` to `node.toml`, and write the path as `NAME:path`.';
+    throw new Problem({ status: 422, detail });
+  }
+  options.path = options.path.slice(folder.length + 1);
+  redraw();
 }
 
 function drawGallery(wizard, role, title, choose) {
   const entries = listEntries(role, wizard.plugins);
   const saved = wizard.connections.flatMap((connection) => {
     const entry = entries.find(({ kinds, isLocal }) => !isLocal && kinds.includes(findKind(connection.url)));
-    const { name: title, url: text } = connection;
-    return entry ? [{ entry, connection, group: 'Saved connections', title, text }] : [];
+    const text = connection.url.replace(/^[^/]*\/\/([^@/]*@)?/, '');
+    return entry ? [{ entry, connection, group: 'Saved connections', title: connection.name, text }] : [];
   });
   const cards = [...saved.slice(0, SHOWN_CONNECTIONS), ...entries.map((entry) => ({ ...entry, entry }))];
   const groups = h('div.stack');
@@ -146,13 +177,17 @@ function usesNodeFolder({ entry, connection, form }) {
   return form ? CONNECTION_KINDS[form.kind].isFile : entry.isLocal && !connection;
 }
 
-/** Name the folder to which paths are relative. The plan of a task says where the node would write its files. */
+/** Find the folder to which paths are relative. The plan of a task says where the node would write its files. */
+async function readNodeFolder() {
+  const probe = { source: { plugin: 'bench' }, sink: { plugin: 'jsonl', path: 'probe' } };
+  const [{ sinks: [sink] }] = await post('/v1/tasks/plan', probe);
+  return sink.replace(/^jsonl |\/probe$/g, '');
+}
+
 function drawNodeFolder() {
   const note = h('p.quiet');
-  const probe = { source: { plugin: 'bench' }, sink: { plugin: 'jsonl', path: 'probe' } };
-  const show = ([{ sinks: [sink] }]) =>
-    note.append('The folder of this node is ', h('code', null, sink.replace(/^jsonl |\/probe$/g, '')), '.');
-  post('/v1/tasks/plan', probe).then(show, (error) => {
+  const show = (folder) => note.append('The folder of this node is ', h('code', null, folder), '.');
+  readNodeFolder().then(show, (error) => {
     if (!(error instanceof Problem)) throw error;
   });
   return note;
@@ -202,7 +237,7 @@ function drawOptions(wizard, role) {
   for (const name of hidden) delete options[name];
   if (entry.isLocal) properties.path = describePath(entry, role, isConnected);
   if (entry.engine) required.push('path');
-  if (role === 'sink' && entry.tableOption) properties[entry.tableOption] = describeTable(entry.tableOption);
+  if (role === 'sink' && entry.tableOption) properties[entry.tableOption] = describeTable(wizard.draft);
   if (isConnected && entry.plugin === 'http') properties.url = RELATIVE_URL;
   const address = isConnected || entry.isLocal ? [] : ['url', 'password', entry.tableOption];
   const first = entry.first || entry.kinds.length ? [...address, ...entry.first ?? []] : undefined;
@@ -225,8 +260,10 @@ function listHiddenOptions(entry, isConnected) {
   return entry.plugin === 'http' ? CONNECTION_OPTIONS : ['url', 'path', ...CONNECTION_OPTIONS];
 }
 
-function describeTable(noun) {
-  const description = `\`{stream}\` stands for the name in the source. A missing ${noun} is created.`;
+function describeTable(draft) {
+  const noun = draft.sink.entry.tableOption;
+  const placeholder = hasStreams(draft) ? '`{stream}` stands for the name in the source. ' : '';
+  const description = `${placeholder}A missing ${noun} is created.`;
   return { type: 'string', title: capitalize(`${noun} name`), description };
 }
 

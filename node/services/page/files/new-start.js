@@ -227,7 +227,7 @@ function drawServerProblem(problem) {
 function drawRemedy(message) {
   const parts = message.split(STATEMENT);
   const drawText = (text) => text && h('p', null, prose(text.replace(/^, /, '').replace(/^the /, 'The ')));
-  return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, `${part};`) : drawText(part))));
+  return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, part.replace(/;?$/, ';')) : drawText(part))));
 }
 
 async function startDraft(wizard) {

@@ -1,21 +1,14 @@
 // The step of the wizard that picks the tables of a database.
 
 import { Problem } from './api.js';
-import { findKind } from './catalog.js';
 import { testConnection } from './connection-form.js';
 import { h } from './dom.js';
-import { listSelected } from './draft.js';
+import { findDefaultSchema, listSelected } from './draft.js';
 import { drawProblem, drawSelect } from './form.js';
-import { decodeText } from './secrets.js';
-import { capitalize, count, emptyState, number, table } from './show.js';
+import { bytes, capitalize, count, emptyState, number, table } from './show.js';
 
 const MAX_SHOWN = 300;
 const OWN_TABLES = '_collect_'; // the tables in which a sink keeps its state
-
-function findDefaultSchema({ url }) {
-  const database = decodeText(url.split('?')[0].split('/').pop());
-  return { postgresql: 'public', mysql: database, duckdb: 'main', sqlite: 'main' }[findKind(url)] ?? '';
-}
 
 /** List the tables of the source in `draft.listing`. What the user has chosen for the same tables stays. */
 export async function readTables(draft, wanted) {
@@ -76,7 +69,9 @@ function describeSelection(draft, noun) {
   const rows = selected.reduce((sum, { records }) => sum + (records ?? 0), 0);
   const later = selected.length === tables.length && !hasOwnTables ? 'are copied too' : 'are left out';
   const size = `${selected.some(({ records }) => records === null) ? 'at least' : 'about'} ${count(rows, 'row')}`;
-  return `${number(selected.length)} of ${count(tables.length, noun)}, ${size}. New ${noun}s ${later}.`;
+  const stored = selected.reduce((sum, each) => sum + (each.bytes ?? 0), 0);
+  const volume = stored > 0 ? ` in ${bytes(stored)}` : '';
+  return `${number(selected.length)} of ${count(tables.length, noun)}, ${size}${volume}. New ${noun}s ${later}.`;
 }
 
 function drawSchemaChoice(wizard, list) {
@@ -141,7 +136,7 @@ function drawCells(draft, stream, box, onchange) {
   const hasChoice = supportsCursors(draft) && cursors.length > 0 && !skipped;
   return [
     h('label.check', null, box, name),
-    number(records),
+    [number(records), stream.bytes > 0 && h('small.below', null, bytes(stream.bytes))],
     key.length ? h('code', null, key.join(', ')) : h('span.quiet', null, 'None'),
     hasChoice
       ? drawSelect(choices, stream.cursor, choose, { 'aria-label': `Cursor of ${name}` })

@@ -2,6 +2,7 @@
 
 import { Problem, get } from './api.js';
 import { h } from './dom.js';
+import { restoreDraft, saveDraft } from './draft-storage.js';
 import { buildTask, createDraft, hasTables } from './draft.js';
 import { drawSubmitForm, formatTask } from './form.js';
 import { drawConnectStep, drawDestinationStep, drawSourceStep } from './new-endpoints.js';
@@ -24,6 +25,7 @@ const STEPS = [
 const TEXT_STEP = { name: 'toml', draw: drawTextStep };
 
 let wizard = null;
+addEventListener('pagehide', () => wizard && saveDraft(wizard));
 
 /** Show the wizard. It is drawn only when the step changes, so that a refresh of the page never disturbs typing. */
 export async function newTask({ ref = '', mesh }) {
@@ -31,9 +33,11 @@ export async function newTask({ ref = '', mesh }) {
     return [card(null, emptyState('tasks', 'You cannot create tasks', 'Ask an admin for the role operator.'))];
   }
   if (!wizard || wizard.isFinished || wizard.user !== `${mesh.role}@${mesh.tenant}`) {
-    wizard = new Wizard(mesh, await get('/v1/plugins'));
-  }
-  if (!wizard.root.isConnected) await wizard.readConnections();
+    const created = new Wizard(mesh, await get('/v1/plugins'));
+    await created.readConnections();
+    if (!wizard) restoreDraft(created);
+    if (!wizard || wizard.isFinished || wizard.user !== created.user) wizard = created; // or another refresh was first
+  } else if (!wizard.root.isConnected) await wizard.readConnections();
   if (!wizard.root.isConnected || wizard.step.name !== ref) wizard.show(ref);
   return [wizard.root];
 }
@@ -44,7 +48,7 @@ class Wizard {
   root = h('div.wizard', { 'data-key': 'new' });
   step = STEPS[0];
   isFinished = false;
-  #reached = 0; // the index of the last step whose predecessors are complete
+  reached = 0; // the index of the last step whose predecessors are complete
   #progress = h('ol.steps');
   #toml = h('pre', { tabindex: 0, 'aria-label': 'The task as TOML' });
   #tomlTimer = 0;
@@ -71,14 +75,19 @@ class Wizard {
     return STEPS.filter(({ applies }) => applies?.(this.draft) ?? true);
   }
 
+  /** Whether the step of this name has passed its check, and was not changed since. */
+  hasCompleted(name) {
+    return STEPS.findIndex((step) => step.name === name) < this.reached;
+  }
+
   /** Build the task as it stands. It has a name and a schedule once the last step was shown. */
   buildTask() {
-    return buildTask(this.draft, { taken: this.takenNames, withRun: this.#reached === STEPS.length - 1 });
+    return buildTask(this.draft, { taken: this.takenNames, withRun: this.reached === STEPS.length - 1 });
   }
 
   /** Draw the step of this name, or else the last one that the user has reached. */
   show(name = this.step.name) {
-    const reachable = this.#steps.filter((step) => STEPS.indexOf(step) <= this.#reached);
+    const reachable = this.#steps.filter((step) => STEPS.indexOf(step) <= this.reached);
     this.step = [...reachable, TEXT_STEP].find((step) => step.name === name) ?? reachable.at(-1);
     if (this.step.name !== name) history.replaceState(null, '', `#/new/${this.step.name}`);
     const isText = this.step === TEXT_STEP;
@@ -95,13 +104,13 @@ class Wizard {
 
   #startOver() {
     this.draft = createDraft();
-    this.#reached = 0;
+    this.reached = 0;
     this.show('connect');
   }
 
   /** Report a change of the draft that the following steps must check again. */
   invalidate = () => {
-    this.#reached = Math.min(this.#reached, STEPS.indexOf(this.step));
+    this.reached = Math.min(this.reached, STEPS.indexOf(this.step));
     this.update();
   };
 
@@ -134,15 +143,15 @@ class Wizard {
   #drawStepLink(step) {
     const index = STEPS.indexOf(step);
     const current = step === this.step && 'step';
-    return h('li', { 'data-done': index < this.#reached && !current, 'aria-current': current },
-      index <= this.#reached ? h('a', { href: `#/new/${step.name}` }, step.title) : h('span', null, step.title));
+    return h('li', { 'data-done': index < this.reached && !current, 'aria-current': current },
+      index <= this.reached ? h('a', { href: `#/new/${step.name}` }, step.title) : h('span', null, step.title));
   }
 
   /** Go on to the step after `from`, unless the user has meanwhile gone elsewhere. */
   advance(from = this.step) {
     if (from !== this.step || !this.root.isConnected) return;
     const next = this.#steps[this.#steps.indexOf(from) + 1];
-    this.#reached = Math.max(this.#reached, STEPS.indexOf(next));
+    this.reached = Math.max(this.reached, STEPS.indexOf(next));
     history.pushState(null, '', `#/new/${next.name}`);
     this.show(next.name);
     this.root.querySelector('section h2').focus();
@@ -159,7 +168,7 @@ class Wizard {
   /** Draw a step with Back and a button that runs `check` and goes on. `settings`: see `drawSubmitForm`. */
   drawForm(content, { check, ...settings }) {
     const { step } = this;
-    const previous = step === TEXT_STEP ? STEPS[this.#reached] : this.#steps[this.#steps.indexOf(step) - 1];
+    const previous = step === TEXT_STEP ? STEPS[this.reached] : this.#steps[this.#steps.indexOf(step) - 1];
     const submit = async () => {
       await check();
       this.advance(step);

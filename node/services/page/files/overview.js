@@ -7,7 +7,7 @@ import { h } from './dom.js';
 import { icon } from './icons.js';
 import { renderConcerns } from './nodes.js';
 import { renderTemporarySettings } from './settings.js';
-import { bar, capitalize, card, count, number, pageTitle, prose, state, table, when } from './show.js';
+import { bar, card, count, formatError, number, pageTitle, prose, state, table, when } from './show.js';
 import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
 import { renderThroughput } from './throughput.js';
 import { countTasks, judgeData, judgeNodes, runChecks } from './verdict.js';
@@ -60,7 +60,7 @@ const renderFailure = ({ cause, last_at: lastAt, tasks }) => {
   const links = renderTaskLinks(Object.entries(tasks), ids.length, `#/tasks?${new URLSearchParams({ cause })}`);
   const label = ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry';
   return renderProblemRow(cause, state('failing'),
-    [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(capitalize(cause)))],
+    [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(formatError(cause)))],
     button(label, () => control('retry', ids), { role: 'operator' }));
 };
 
@@ -74,7 +74,7 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';
   const address = tasks.length === 1 ? `#/tasks/${tasks[0][0]}${RULE_TABS[rule] ?? ''}` : ofAllTasks;
   return renderProblemRow(id, state(tone, RULE_LABELS[rule] ?? rule),
-    [h('p', null, links), h('p.quiet', null, prose(capitalize(text)))],
+    [h('p', null, links), h('p.quiet', null, prose(formatError(text)))],
     address && h('a.button', { href: address }, 'Review'));
 };
 

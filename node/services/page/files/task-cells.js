@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { icon } from './icons.js';
-import { bar, capitalize, count, duration, formatExactTime, number, state, when } from './show.js';
+import { bar, capitalize, count, duration, formatError, formatExactTime, number, state, when } from './show.js';
 
 const STRIP_LENGTH = 12;
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
@@ -44,6 +44,12 @@ const describeCron = (cron, timezone) => {
   return `${days} ${hour.padStart(2, '0')}:${minute.padStart(2, '0')} ${zone}`;
 };
 
+// A stored spec has the option's former name.
+const isContinuous = ({ source }) => (source.idle_timeout ?? source.idle) === 'never';
+
+/** Whether a continuous task is running. That run never ends, so it counts instead of the last one that has ended. */
+export const isStreaming = (task) => task.state === 'running' && isContinuous(task.spec);
+
 const describeSchedule = ({ spec }) => {
   const { schedule, after, timezone = 'UTC' } = spec;
   if (schedule?.startsWith('every ')) {
@@ -51,8 +57,7 @@ const describeSchedule = ({ spec }) => {
   }
   if (schedule) return describeCron(schedule, timezone) ?? h('code', null, schedule);
   if (after) return `After ${after.join(', ')}`;
-  const idleTimeout = spec.source.idle_timeout ?? spec.source.idle; // a stored spec has the option's former name
-  return idleTimeout === 'never' ? 'Continuous' : 'Once';
+  return isContinuous(spec) ? 'Continuous' : 'Once';
 };
 
 /** Show when a task runs, and when it runs next. */
@@ -91,7 +96,7 @@ export const renderStatus = (task, differing) => {
       task.run?.anomalies.length > 0 && state('unusual'),
       task.dead_letters > 0 && state('warning', count(task.dead_letters, 'dead letter')),
       warnings.length > 0 && state('warning', count(warnings.length, 'warning'))),
-    reason && h('div.note.cut', { title: reason }, reason),
+    reason && h('div.note.cut', { title: reason }, formatError(reason)),
   ];
 };
 
@@ -110,11 +115,11 @@ export const renderFreshness = (task) => {
 };
 
 const describeRun = ({ state: outcome, finished_at: end, written }) =>
-  `${outcome}, ${count(written, 'record')}, ${formatExactTime(end)}`;
+  `${outcome}, ${count(written, 'row')}, ${formatExactTime(end)}`;
 
 const renderRunNote = ({ state: taskState, run, recent_runs: runs }) => {
-  if (taskState !== 'running' || !run) return runs.length > 0 && renderNote(count(runs.at(-1).written, 'record'));
-  return renderNote(run.progress ? bar(run.progress) : count(run.records.written, 'record'));
+  if (taskState !== 'running' || !run) return runs.length > 0 && renderNote(count(runs.at(-1).written, 'row'));
+  return renderNote(run.progress ? bar(run.progress) : count(run.records.written, 'row'));
 };
 
 /** Show a mark for each of the last runs, the newest on the right. */

@@ -37,7 +37,8 @@ export const renderCardTitle = (title, description, ...actions) =>
 
 /** Return what to call a stream. The only stream of a task has no name of its own. */
 export function nameStream({ spec: { source } }, name) {
-  const names = [name, source.table, source.collection, source.stream, source.path, 'records'];
+  const schema = source.schema && !source.query && `schema ${source.schema}`;
+  const names = [name, source.table, source.collection, source.stream, source.path, schema, 'records'];
   return names.find((each) => each && typeof each === 'string');
 }
 

@@ -5,7 +5,7 @@ import { get, taskPath } from './api.js';
 import { h, svg } from './dom.js';
 import { hasRole } from './role.js';
 import {
-  amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatExactTime, localTime, number, state,
+  amount, bar, bytes, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime, number, state,
   table,
 } from './show.js';
 import { renderSentence, taskAddress } from './task-parts.js';
@@ -70,13 +70,13 @@ function listWarnings({ warnings, anomalies, schema_changes: changes, records })
 function renderRemarks(run) {
   const warnings = listWarnings(run);
   return [
-    run.error && h('p.notice.bad', null, renderSentence(run.error)),
+    run.error && h('p.notice.bad', null, renderSentence(formatError(run.error))),
     warnings.length > 0 && h('div.notice', null, warnings.map((text) => h('p', null, renderSentence(text)))),
   ];
 }
 
 function renderRunTable(task, runs) {
-  const renderRemark = (text) => h('span.reason', { title: text }, capitalize(text));
+  const renderRemark = (text) => h('span.reason', { title: text }, formatError(text));
   const rows = runs.slice(-MAX_RUNS).reverse().map((run) => ({
     key: run.id,
     cells: [

@@ -5,7 +5,7 @@ import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
 import {
-  badge, capitalize, card, count, duration, facts, lasting, localTime, number, state, table, when,
+  badge, capitalize, card, count, duration, facts, formatError, lasting, localTime, number, state, table, when,
 } from './show.js';
 import { renderStreamOutcome } from './task-compare.js';
 import {
@@ -59,9 +59,9 @@ function listCells(task, stream, comparison, hasCursors) {
   return [
     [
       h('a.name', { href: address }, nameStream(task, stream.name)),
-      remark && h('span.reason', { title: remark }, capitalize(remark)),
+      remark && h('span.reason', { title: remark }, formatError(remark)),
     ],
-    [state(stream.state), stream.dead_letters > 0 && h('div', null, renderLetterLink(task, stream))],
+    [state(stream.state), renderLetterNote(task, stream)],
     renderRows(task, stream),
     renderFreshness(task, stream),
     ...(hasCursors ? [renderCursor(stream) ?? '–'] : []),
@@ -84,6 +84,12 @@ function renderRows(task, { rows, rows_since: since, records, mode }) {
 const renderLetterLink = (task, stream) =>
   h('a.below', { href: taskAddress(task, 'dead-letters') }, count(stream.dead_letters, 'dead letter'));
 
+/** The state is that of the last run, so it stays "partial" after its dead letters were replayed or discarded. */
+function renderLetterNote(task, stream) {
+  if (stream.dead_letters > 0) return h('div', null, renderLetterLink(task, stream));
+  return stream.state === 'partial' && !stream.error && h('small.below', null, 'no dead letters left');
+}
+
 function renderFreshness(task, stream) {
   if (stream.lag_s !== null) return stream.lag_s < 1 ? 'under 1 s' : duration(stream.lag_s);
   if (stream.copied_at) return when(stream.copied_at);
@@ -105,7 +111,7 @@ function renderStream(task, stream, comparison) {
   const since = stream.rows_since && h('small.below', null, 'since ', localTime(stream.rows_since));
   return card(null,
     renderCardTitle(title, null, renderReloadButton(task, stream)),
-    stream.error && h('p.notice.bad', null, renderSentence(stream.error)),
+    stream.error && h('p.notice.bad', null, renderSentence(formatError(stream.error))),
     stream.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
     facts([
       ['Rows written', [number(stream.rows), since]],

@@ -4,7 +4,8 @@ import { normalButton } from './act.js';
 import { get, taskPath } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
-import { amount, bytes, card, count, duration, facts, when } from './show.js';
+import { amount, bytes, card, count, duration, facts, formatError, when } from './show.js';
+import { isStreaming } from './task-cells.js';
 import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { listChangedValues, renderRunCharts, renderRunFacts } from './task-runs.js';
@@ -43,7 +44,8 @@ function renderNotices(task, why, comparison) {
     renderWaiting(task, why),
     task.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(task.late_s)} ago.`),
     comparison?.state === 'different' && h('p.notice.bad', null,
-      'The copy differed from the source ', when(comparison.finished_at), '. ', link('compare', 'See the rows')),
+      'The copy differed from the source ', when(comparison.finished_at), '. ',
+      link('compare', 'See the rows'), hasRole('operator') && ', and repair them or compare again.'),
     task.dead_letters > 0 && h('p.notice', null,
       `${count(task.dead_letters, 'record')} could not be stored, and ${lost} missing from the destination. `,
       link('dead-letters', 'See the dead letters')),
@@ -55,12 +57,21 @@ function renderNotices(task, why, comparison) {
 
 function renderFailure(task, why) {
   const isRetrying = task.state === 'running' && why.errors.some((error) => /\(attempt \d+\)/.test(error));
-  if (!(isRetrying || task.last_run === 'failed' || task.last_error)) return null;
+  const hasFailed = !isStreaming(task) && (task.last_run === 'failed' || task.last_error);
+  if (!isRetrying && !hasFailed) return null;
   const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
   const outcome = task.last_run === 'partial' ? 'The last run failed in part' : 'The last run failed';
   return h('section.notice.bad', null,
     h('h2', null, isRetrying ? 'This run has errors, and is trying again' : outcome),
-    causes.slice(0, 5).map((cause) => h('p', null, renderSentence(cause))));
+    causes.slice(0, 5).map((cause) => h('p', null, renderSentence(formatError(cause)), ' ', linkCulprit(task, cause))));
+}
+
+/** Link to the connection of the source or the destination that has failed. It can be tested and repaired there. */
+function linkCulprit({ spec, tenant }, cause) {
+  const side = /(?:^|: )(source|sink) [\w-]+: /.exec(cause)?.[1];
+  const { connection } = { source: spec.source, sink: spec.sink.length === 1 && spec.sink[0] }[side] || {};
+  const href = `#/connections/${connection}?tenant=${tenant}`;
+  return connection && h('a', { href }, `Check the connection ${connection}`);
 }
 
 function renderWaiting(task, why) {
@@ -97,5 +108,6 @@ function renderDetails({ spec, changes, ...task }, nameNode) {
     ['Rate limit', spec.limits?.rate && `${amount(spec.limits.rate)} a second`],
     ['Scheduled by', task.steward && nameNode(task.steward)],
     ['Created', when(task.created_at)],
+    ['ID', task.id],
   ]));
 }

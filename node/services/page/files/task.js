@@ -17,6 +17,12 @@ import { renderSummary } from './task-summary.js';
 import { findDifferingTasks } from './verdict.js';
 
 const RENAMED_PARTS = { errors: 'dead-letters', shards: 'runs' };
+const ACTION_HINTS = {
+  retry: 'Repeat what has failed',
+  run: 'Start a new run',
+  pause: 'Stop collecting until you resume the task',
+  cancel: 'Stop the task and its schedule. The copy is kept.',
+};
 
 let formatted = { spec: '', toml: '' }; // the last definition that was converted to TOML
 
@@ -47,7 +53,7 @@ function renderHead(current, mesh) {
   const [badges] = renderStatus(current, findDifferingTasks(mesh));
   const [schedule] = renderSchedule(current);
   return h('div.task-head', null,
-    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.id}`),
+    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.name ?? current.id}`),
     h('div.title', null,
       h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
       h('div.actions', null, hasRole('operator') && renderButtons(current))),
@@ -65,7 +71,8 @@ function renderEndpoint({ system, place, objects }, { connection }) {
 }
 
 function renderButtons(current) {
-  const act = (action, label, kind) => button(label, () => control(action, [current.id]), { kind });
+  const act = (action, label, kind) =>
+    button(label, () => control(action, [current.id]), { kind, title: ACTION_HINTS[action] });
   const edit = h('a.button', { href: taskAddress(current, 'edit') }, 'Edit');
   if (hasEnded(current)) {
     const canRetry = current.state === 'partial' ? Boolean(current.last_error) : current.state !== 'succeeded';
@@ -89,12 +96,13 @@ async function renderLog({ task: current }) {
     key: entries.length - index,
     cells: [
       at ? localTime(at) : 'Now',
-      [level !== 'info' && [state(level === 'error' ? 'failed' : level, level), ' '], prose(capitalize(hideRunIds(text)))],
-      node,
+      [renderLevel(level), prose(capitalize(hideRunIds(text))), node && h('span.quiet', null, ` · ${node}`)],
     ],
   }));
-  return card(null, table([['When'], ['What happened'], ['Node', 'wide']], rows, 'Nothing has happened yet.'));
+  return card(null, table([['When'], ['What happened']], rows, 'Nothing has happened yet.'));
 }
+
+const renderLevel = (level) => level !== 'info' && [state(level === 'error' ? 'failed' : level, level), ' '];
 
 const hideRunIds = (text) => text.replace(/\brun (0-submit|\d{8}T\S*[^\s:])/g, 'run');
 
