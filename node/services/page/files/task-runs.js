@@ -5,8 +5,8 @@ import { get, taskPath } from './api.js';
 import { h, svg } from './dom.js';
 import { hasRole } from './role.js';
 import {
-  amount, bar, bytes, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime, number, state,
-  table,
+  amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime,
+  number, state, table,
 } from './show.js';
 import { renderSentence, taskAddress } from './task-parts.js';
 import { renderShards } from './task-shards.js';
