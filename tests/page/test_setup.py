@@ -262,8 +262,10 @@ async def mask_columns(tab: BrowserTab) -> None:
     await tab.page.get_by_label("Action for phone").select_option(label="Drop")
     await tab.wait_for_text("not stored")
     await tab.page.get_by_label("Action for email").select_option(label="Mask: ***")
+    masked = tab.page.locator(".preview tbody td", has_text="***").first
+    await masked.wait_for()
     await tab.page.reload()
-    await tab.page.locator(".preview tbody td", has_text="***").first.wait_for()
+    await masked.wait_for()
     stored = await tab.page.evaluate("JSON.stringify(sessionStorage)")
     assert "customers" in stored
     assert "s3cr3t" not in stored
