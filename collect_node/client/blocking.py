@@ -160,6 +160,7 @@ class Client:
     submit_with_sinks = _wrap_call(AsyncClient.submit_with_sinks)
     submit_batch = _wrap_call(AsyncClient.submit_batch)
     plan_task = _wrap_call(AsyncClient.plan_task)
+    try_task = _wrap_call(AsyncClient.try_task)
     list_tasks = _wrap_call(AsyncClient.list_tasks)
     iter_tasks = _wrap_iterator(AsyncClient.iter_tasks)
     get_task = _wrap_call(AsyncClient.get_task)

@@ -292,6 +292,10 @@ class AsyncClient(Connection):
         """Report what submitting the spec would do. A spec with `sinks` gets one plan for each sink."""
         return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query={"force": force})
 
+    async def try_task(self, spec: Any) -> dict[str, Any]:
+        """Read the first records of a spec on a node, and store nothing. Returns the answer of `POST /v1/tasks/try`."""
+        return await self.request("POST", "/v1/tasks/try", dict[str, Any], json=spec)
+
     async def apply_task(self, spec: dict[str, Any]) -> tuple[Task | None, Task]:
         """Replace the task that has the name of `spec`, or submit it. Return it before and after the change."""
         if before := await self.find_task_by_spec(spec):

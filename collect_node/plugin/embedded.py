@@ -13,10 +13,12 @@ MAX_EMBEDDED_BYTES = 63 << 10
 
 
 def is_embedded(value: str) -> bool:
+    """Check whether an option holds a file, and not its path."""
     return value.startswith((PREFIX, "{")) or "\n" in value
 
 
 def embed_file(content: bytes) -> str:
+    """Return the value of an option that holds this content."""
     return PREFIX + base64.b64encode(lzma.compress(content)).decode()
 
 

@@ -55,7 +55,7 @@ def discover_streams(file: str, config: Config | None, endpoint: Endpoint) -> li
     source = {key: value for key, value in get_part(table, "source", dict).items() if key != "streams"}
     task = {"source": source, "sink": {"plugin": "discard"}}
     if config is None:
-        sample = call_mesh(endpoint, lambda client: client.request("POST", "/v1/tasks/try", Sample, json=task))
+        sample = msgspec.convert(call_mesh(endpoint, lambda client: client.try_task(task)), Sample)
         return [stream.name for stream in sample.streams] or [sample.stream]
 
     async def discover_here(data: bytes) -> list[str]:

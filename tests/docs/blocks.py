@@ -19,7 +19,8 @@ GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in
 INSTALL_PAGES = [DOCS / "releasing.md", DOCS / "install.md", DOCS / "writing-plugins.md", PLUGIN / "README.md"]
 """Their commands install packages. `make install-test` runs them."""
 
-BLOCK = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$|(?<=\n\n)((?:    [^\n]*\n)+)", re.DOTALL | re.MULTILINE)
+BLOCK = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$|(?<=\n\n)(?!    !\[)((?:    [^\n]*\n)+)", re.DOTALL | re.MULTILINE)
+"""Fenced or indented. A picture that is indented as part of a list item is no code."""
 COMMAND = re.compile(r"^(?:[^'\"\n#]|'[^']*'|\"[^\"]*\")+", re.MULTILINE)
 
 
