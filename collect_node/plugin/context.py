@@ -13,6 +13,9 @@ from collect_node.plugin.tree import Tree
 SecretHosts = Mapping[str, Sequence[str] | None]
 """The value of a secret -> the hosts that it is bound to. None: it may go to any host."""
 
+SITE = "_site"
+"""The field that names the site of a record; see `PluginContext.site`."""
+
 MAX_DOWNLOAD = 10 << 30
 """Bytes. The default of `[network] max_download`."""
 
@@ -208,6 +211,9 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
         replace_secret: `await replace_secret(path, value)` stores a new value for the secret that the option at `path`
             names, such as `("config", "refresh_token")`. Returns False if the option is not a secret. Raises OSError.
+        site: For a sink: it stores the records of this site, in a destination that it shares with other sites. Each
+            record has the name in the field `_site`, which is also the first field of any key. The task id is that of
+            this site alone. Whatever the sink replaces, deletes or counts, it must leave the other sites out.
 
     """
 
@@ -240,3 +246,4 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     warn: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
+    site: str = ""

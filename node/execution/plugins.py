@@ -574,6 +574,7 @@ class JobPlugins:
             programs=host.programs,
             shared=host.shared,
             legacy=self.job.legacy,
+            site=self.job.site,
             count_changed_values=self.count_changed_values,
             report_schema_change=self.report_schema_change,
             refresh_command=self.format_run_command("--full-refresh", self.stream_name),

@@ -106,6 +106,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
     the latter too.
+    `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
     """
 
     key: JobKey
@@ -147,6 +148,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     load_ms: int = 0
     letter_types: tuple[str, ...] = ()
     as_caller: bool = False
+    site: str = ""
 
     @property
     def sink_run(self) -> str:

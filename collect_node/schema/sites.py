@@ -1,0 +1,170 @@
+"""Sites: nodes that dial out to this mesh and deliver records to it. See docs/sites.md."""
+
+from typing import Any, Literal
+
+import msgspec
+
+SiteState = Literal["invited", "online", "offline", "revoked"]
+
+# ---- what a site and the main mesh exchange
+
+
+class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a site must know about the sink of a task. It never learns the sink's options.
+
+    - `modes`: those that the plugin supports.
+    - `flags`: the attributes of the plugin that hold, such as "mirrors_changes".
+    - `mode`, `key`: as in the task file.
+    """
+
+    modes: list[str] = []
+    flags: list[str] = []
+    mode: str = ""
+    key: list[str] = []
+
+
+class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A task of the main mesh, as one site should run it.
+
+    - `task`, `name`, `created_ms`: the id, the name and the submit time of the task in the main mesh.
+    - `spec`: its canonical form, without the parts that concern the main mesh, such as `sink` and `placement`.
+    - `generation`: rises when the site must start over, after an edit or `collect run --full-refresh`.
+    - `stream_refreshes`: for each name or pattern of streams, a number that rises when they must start over.
+    - `runs`, `retries`, `replays`, `accepts`: numbers that rise with each `collect run`, `collect task retry`, replay
+      of dead letters and `collect run --accept-sink`. A site acts once on a number that it has not seen.
+    """
+
+    task: str
+    name: str
+    created_ms: int
+    spec: dict[str, Any]
+    sink: SinkTraits
+    paused: bool = False
+    generation: int = 0
+    stream_refreshes: dict[str, int] = {}
+    runs: int = 0
+    retries: int = 0
+    replays: int = 0
+    accepts: int = 0
+
+
+class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What a site has collected for one task, and not yet delivered. Times are seconds since the epoch.
+
+    - `records`, `bytes`: in its buffer. The bytes are compressed.
+    - `current_at`: the sink has everything that the site had collected at this time.
+    - `delivered_records`, `delivered_at`: the total so far, and the time of the last delivery.
+    - `refused`: the records that the sink has refused so far. They are dead letters at the site.
+    - `error`, `code`: why the delivery fails. `blocked`: it will not succeed until somebody acts.
+    - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
+    """
+
+    records: int = 0
+    bytes: int = 0
+    current_at: float | None = None
+    delivered_records: int = 0
+    delivered_at: float | None = None
+    refused: int = 0
+    error: str = ""
+    code: str = ""
+    blocked: bool = False
+    notice: str = ""
+    notice_at: float | None = None
+
+
+class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """How one assignment is doing at a site. It contains no values of records.
+
+    - `task`: the id in the main mesh.
+    - `state`: that of the task at the site, or "refused" if the site cannot or may not run it.
+    - `last_run`: the state of its last run that has ended.
+    - `error`, `code`: why it is refused, or why its last run has failed.
+    - `warnings`: for example that the log of the source is growing while the buffer is full.
+    - `lag`: for a change stream, the seconds by which the site is behind its source.
+    """
+
+    task: str
+    state: str
+    last_run: str = ""
+    error: str = ""
+    code: str = ""
+    warnings: list[str] = []
+    dead_letters: int = 0
+    lag: float | None = None
+    backlog: Backlog = msgspec.field(default_factory=Backlog)
+
+
+class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What a site tells the main mesh regularly.
+
+    - `at`: the time by the site's clock, in seconds since the epoch. Ages are measured against it.
+    - `buffer_bytes`, `buffer_limit`: how much of its buffer is used, and its size.
+    - `buffer_full_at`: when collection last had to wait for room in the buffer.
+    """
+
+    version: str = ""
+    at: float = 0
+    buffer_bytes: int = 0
+    buffer_limit: int = 0
+    buffer_full_at: float | None = None
+    tasks: list[TaskReport] = []
+
+
+# ---- what users see
+
+
+class SiteTask(msgspec.Struct, kw_only=True):
+    """One task at one site, as the site last reported it.
+
+    - `state`: that of the task at the site; "pending" until the site has fetched it, or "refused".
+    - `paused`: the main mesh wants it paused at this site. `state` shows whether that has arrived.
+    - `backlog_records`, `backlog_bytes`: collected, but not yet delivered.
+    - `data_age`: the seconds since the time up to which the sink has the site's data. It grows while the site is
+      offline. None before the first delivery.
+    - `error`: why collection or delivery fails. `blocked`: it will not succeed until somebody acts.
+    """
+
+    site: str
+    task: str
+    name: str
+    tenant: str = "default"
+    state: str = "pending"
+    paused: bool = False
+    last_run: str | None = None
+    backlog_records: int = 0
+    backlog_bytes: int = 0
+    data_age: float | None = None
+    delivered_records: int = 0
+    dead_letters: int = 0
+    error: str | None = None
+    blocked: bool = False
+    warnings: list[str] = []
+
+
+class Site(msgspec.Struct, kw_only=True):
+    """A site of this mesh.
+
+    - `state`: "invited" until it has used its token; "offline" if it has missed several reports.
+    - `last_seen`, `address`: when it last reported, and from where.
+    - `backlog_records`, `backlog_bytes`, `data_age`: the sums and the highest value of its `tasks`.
+    - `buffer_bytes`, `buffer_limit`: how much of its buffer is used, and its size.
+    - `buffer_full`: collection waits for room in the buffer.
+    - `warnings`: for example that a clone of the site was refused.
+    """
+
+    name: str
+    tenant: str = "default"
+    labels: dict[str, str] = {}
+    state: SiteState = "invited"
+    created_at: str = ""
+    last_seen: str | None = None
+    address: str | None = None
+    version: str | None = None
+    backlog_records: int = 0
+    backlog_bytes: int = 0
+    data_age: float | None = None
+    buffer_bytes: int = 0
+    buffer_limit: int = 0
+    buffer_full: bool = False
+    warnings: list[str] = []
+    tasks: list[SiteTask] = []
