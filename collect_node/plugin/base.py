@@ -386,6 +386,8 @@ class Sink(Plugin[OptionsT]):
             `create_change_sink`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
+        separates_sites: It honours `PluginContext.site`. A sink that can replace or mirror needs it to be used by a
+            task with `sites`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
 
@@ -400,6 +402,7 @@ class Sink(Plugin[OptionsT]):
     routes_changes: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
+    separates_sites: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
     verifiable: ClassVar[bool] = False
 
