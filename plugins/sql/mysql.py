@@ -767,6 +767,13 @@ class Mysql(ServerDatabase):
             _refuse_long_numbers(values)
         return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
 
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
+        """Bind a value as the server compares it: a BIT as a number, and a float with the precision of its column."""
+        if column.key_type == "bit" and isinstance(value, bytes):
+            return PLACEHOLDER, Decimal(int.from_bytes(value))  # the driver would make a large integer negative
+        is_float = column.kind == "number" and isinstance(value, float)
+        return self.bind_value(column, value) if is_float else (PLACEHOLDER, value)
+
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
         if value is not None and column.kind in ("text", "json"):
@@ -774,10 +781,6 @@ class Mysql(ServerDatabase):
             trims = "rtrim({})" if column.declaration.startswith("char") else "{}"
             left, right = (self.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
             return SqlCondition(f"{left} = {right}", (value,))
-        if column.key_type == "bit" and isinstance(value, bytes):
-            value = int.from_bytes(value)
-        elif column.kind == "number" and isinstance(value, float):
-            value = self.bind_value(column, value)[1]
         return super()._match_value(column, value)
 
     def is_verbatim(self, column: Field, field: Field | None) -> bool:

@@ -24,7 +24,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROUTES = [("mariadb", "postgresql"), ("mysql8", "mariadb")]
 if os.environ.get("BINLOG_ALL_ROUTES"):
     ROUTES = [*itertools.product(("mariadb", "mysql8"), ("postgresql", "mariadb", "mysql8", "sqlite"))]
-KEYS = ("bigint unsigned", "decimal(27,13)", "float", "bit(9)", "year", "time(3)", "binary(20)", "char(5)")
+KEYS = ["bigint unsigned", "decimal(27,13)", "float", "bit(9)", "year", "time(3)", "binary(20)", "char(5)"]
+KEYS += ["bit(1)", "bit(64)", "double", "double(20,4)", "decimal(65,30)"]
 
 
 def generate_changes(types: dict[str, Generator], rng: random.Random) -> Iterator[str]:
@@ -92,9 +93,11 @@ async def test_a_mirror_is_the_same_after_the_log_and_after_a_load(
             for table in keys:
                 session.run(f"INSERT IGNORE INTO {table} SET id = -1, {', '.join(wide)}")
             await run_task(client)
-            for statement in generate_changes(types, random.Random(SEED)):
-                session.run(statement)
-            await run_task(client)
+            changes = [*generate_changes(types, random.Random(SEED))]
+            for half in (changes[: len(changes) // 2], changes[len(changes) // 2 :]):  # the second changes stored rows
+                for statement in half:
+                    session.run(statement)
+                await run_task(client)
             session.run("UPDATE keyless SET id = id + 100 WHERE id > 0")  # the mirror must find each row by its values
             for table in keys:
                 session.run(f"CREATE TABLE {table}_loaded LIKE {table}")
@@ -102,4 +105,5 @@ async def test_a_mirror_is_the_same_after_the_log_and_after_a_load(
             await run_task(client)
     with connect_sink(sink_url, tmp_path) as mirror:
         for table in keys:
-            assert not read_values(mirror, table, [*types]) ^ read_values(mirror, f"{table}_loaded", [*types]), table
+            followed, loaded = (read_values(mirror, name, [*types]) for name in (table, f"{table}_loaded"))
+            assert not (different := followed ^ loaded), f"{table}: {sorted(different)!s:.1000}"
