@@ -31,6 +31,8 @@ from plugins.mongodb.events import (
     EventDecoder,
     LogEvent,
     decode_records,
+    decode_token,
+    encode_token,
     open_session,
     parse_event,
     to_timestamp,
@@ -138,7 +140,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         if not isinstance(stored, str):
             return stored
         old, rules = from_position(stored), context.changes.get_rules(self.only_table)
-        token, tables = old["token"]["_data"], {}
+        token, tables = encode_token(old["token"]), {}
         state = {"digest": rules.digest, "refreshed": rules.refreshed}
         if "after" not in old:
             tables[self.only_table] = {**state, "live": True}
@@ -170,7 +172,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         self._stream = await watched.with_options(codec_options=RAW_OPTIONS).watch(
             [{"$unset": "updateDescription"} if self._changes.mirrors else {"$set": {"updateDescription": described}}],
             full_document="whenAvailable" if self._server.has_post_images else None,
-            start_after=None if token is None else {"_data": token},
+            start_after=None if token is None else decode_token(token),
             start_at_operation_time=to_timestamp(self._log["time"]) if token is None else None,
             max_await_time_ms=AWAIT_MS,
             batch_size=EVENTS_PER_READ,
@@ -228,7 +230,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             log = {"token": taken[-1].token, "time": taken[-1].time - (not end), "event": taken[-1].time}
         token = self._stream.resume_token if is_idle and not pending else None
         if token and (reached := _read_token_time(token["_data"])) > log["time"]:
-            log = {**log, "token": token["_data"], "time": reached}
+            log = {**log, "token": encode_token(token), "time": reached}
         is_new, self._log = log is not self._log or self._is_open, log
         self._is_open = self._changes.whole_transactions and (
             bool(taken and not end) or not self._decoder.pass_horizon(log["time"])

@@ -55,7 +55,18 @@ class LogEvent(NamedTuple):
 def parse_event(raw: Any) -> LogEvent:
     at, name = raw["clusterTime"], raw.get("ns", {}).get("coll", "")
     seconds = (raw["wallTime"] - _EPOCH).total_seconds() if "wallTime" in raw else at.time  # since version 6.0
-    return LogEvent(raw["operationType"], name, raw["_id"]["_data"], at.time << 32 | at.inc, seconds, len(raw.raw), raw)
+    token = encode_token(raw["_id"])
+    return LogEvent(raw["operationType"], name, token, at.time << 32 | at.inc, seconds, len(raw.raw), raw)
+
+
+def encode_token(token: Any) -> str:
+    """Return a resume token as text. Without its type bits, the server misreads an `_id` that is a long or a double."""
+    return f"{token['_data']}:{token['_typeBits'].hex()}" if "_typeBits" in token else str(token["_data"])
+
+
+def decode_token(text: str) -> dict[str, Any]:
+    data, _, type_bits = text.partition(":")
+    return {"_data": data, "_typeBits": bytes.fromhex(type_bits)} if type_bits else {"_data": data}
 
 
 def to_timestamp(cluster_time: int) -> Timestamp:

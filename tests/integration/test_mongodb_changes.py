@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import datetime as dt
+import json
 import random
 import sqlite3
 import threading
@@ -223,6 +224,15 @@ async def test_a_key_gets_the_type_that_its_values_need(task: Replication, postg
     await task.run_task()
     ids = [{row["_id"] for row in copy.fetch_rows(f"TABLE {name}")} for name in ("empty", "mixed", "later")]
     assert ids == [{1}, {"1", "a"}, {"01", "1"}]
+
+
+async def test_a_run_resumes_after_an_id_of_any_type(task: Replication) -> None:
+    """A resume token has the `_id`, whose type the server needs to find the event again."""
+    for number, key in enumerate((0, Int64(1 << 40), 2.5, Decimal128("3.50"), {"n": Int64(1 << 41)}, "last")):
+        task.source.a.insert_one({"_id": key, "number": number})
+        await task.run_task({"plugin": "jsonl", "path": "out"})
+    lines = [line for file in task.mesh.root.glob("out/**/*.jsonl") for line in file.read_text().splitlines()]
+    assert sorted(json.loads(line)["number"] for line in lines) == [*range(6)]
 
 
 async def test_odd_names_do_not_stop_the_log(task: Replication, postgresql: str) -> None:
