@@ -305,9 +305,11 @@ async def repair_password(client: AsyncClient, tab: BrowserTab, shop: str) -> No
     assert await wait_for_runs(client, "shop-to-warehouse", 3) == ["failed", "succeeded", "succeeded"]
 
 
-async def is_reported_failing(client: AsyncClient, name: str) -> bool:
-    problems = (await client.request("GET", "/v1/overview", dict))["problems"]
-    return any(each["name"] == name for group in problems if group["rule"] == "failed" for each in group["examples"])
+async def is_reported_failing(client: AsyncClient, name: str) -> bool | None:
+    """None: a node has not answered."""
+    overview = await client.request("GET", "/v1/overview", dict)
+    failed = [each["name"] for group in overview["problems"] if group["rule"] == "failed" for each in group["examples"]]
+    return name in failed if overview["scanned"] else None
 
 
 async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, postgresql_logical: str) -> None:
@@ -345,7 +347,7 @@ async def test_changes_are_followed_continuously(site: Site, tab: BrowserTab, po
     await wait_until(is_equal, "the changes", 120, 0.3)
 
     async def has_recovered() -> bool:
-        return not await is_reported_failing(site.client, "stock") and "run failed" not in await tab.read_text()
+        return await is_reported_failing(site.client, "stock") is False and "run failed" not in await tab.read_text()
 
     await wait_until(has_recovered, "the end of the failure", 120, 0.3)
     await site.client.control_task("stock", "cancel")

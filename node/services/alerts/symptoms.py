@@ -102,10 +102,10 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     if task.desired.deleted or task.desired.paused or (task.effective.starts_itself and not task.recurring):
         return
     runs = list(task.past.recent.values())
-    if runs and (last := runs[-1].fact).state == "failed" and not _is_streaming(task):
-        yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical")
-    elif failures := _find_load_failure(task):
-        yield build_symptom("failed", normalize_error(failures), failures, severity="critical")
+    has_failed = bool(runs) and runs[-1].fact.state == "failed"
+    error = runs[-1].fact.error if has_failed else _find_load_failure(task)
+    if (has_failed or error) and not _is_streaming(task):
+        yield build_symptom("failed", normalize_error(error), error, severity="critical")
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
     if late := task.measure_lateness(now_ms):

@@ -25,11 +25,11 @@ class StallScanner:
     def __init__(self, desk: CoreHarness, scan: SymptomScanner) -> None:
         self.desk, self._scan = desk, scan
 
-    async def scan_after_a_minute(self) -> dict[str | None, str]:
-        """Return task -> text for the stalled tasks. Call it right after the jobs have reported."""
+    async def scan_after_a_minute(self, rule: str = "stalled") -> dict[str | None, str]:
+        """Return task -> text for the tasks with this symptom. Call it right after the jobs have reported."""
         await self._scan.scan_symptoms(())
         self.desk.advance(60, pace=60)
-        groups = [group for group in self._scan.groups or () if group.rule == "stalled"]
+        groups = [group for group in self._scan.groups or () if group.rule == rule]
         return {example.task: example.text for group in groups for example in group.examples}
 
 
@@ -102,6 +102,15 @@ async def test_a_stream_that_cannot_commit_or_falls_silent_is_stalled(watch: Sta
             watch.desk.end_job(watch.desk.only_job("solo"), "progress", counts=JobCounts(7, 5), position=5, reached=7)
         stalled = await watch.scan_after_a_minute()
     assert list(stalled) == [task]
+
+
+async def test_the_failure_of_a_stream_ends_when_it_reads_again(watch: StallScanner) -> None:
+    (task,) = watch.desk.submit(make_spec(**STREAM, name="feed"))
+    watch.desk.end_job(watch.desk.only_job("solo"), "failed", error="the sink is full", retryable=False)
+    watch.desk.send_command(task, "retry", run="1-retry", origin="0-submit")
+    assert list(await watch.scan_after_a_minute("failed")) == [task]
+    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
+    assert await watch.scan_after_a_minute("failed") == {}
 
 
 async def test_a_very_low_rate_limit_is_no_stall(watch: StallScanner) -> None:
