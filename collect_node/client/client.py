@@ -49,6 +49,7 @@ from collect_node.schema.connections import ConnectionChange, ConnectionInfo, Co
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.diff import DiffResult
 from collect_node.schema.results import RunResult
+from collect_node.schema.sites import Site, SiteInvitation
 from collect_node.schema.tasks import (
     BulkSubmitResult,
     Coverage,
@@ -517,6 +518,7 @@ class AsyncClient(Connection):
         *,
         tenant: str | None = None,
         if_match: int | None = None,
+        site: str | None = None,
     ) -> Task:
         """Apply an action to a task, for example `control_task("orders", "run", {"full_refresh": True})`.
 
@@ -528,15 +530,18 @@ class AsyncClient(Connection):
                 give `dead_letters`, `codes`, `ids` or `letters`.
             tenant: The tenant of the task.
             if_match: The expected revision of the task.
+            site: For a task with `sites`: run, pause, resume or retry it only at this site.
 
         Raises:
             ProblemError: With status 409 if the state of the task does not allow the action.
 
         """
         if action == "delete":
+            if site is not None:
+                raise InvalidInput("a task cannot be deleted at one site: pause it there, or change the site's labels")
             return await self.delete_task(ref, tenant=tenant, if_match=if_match)
-        body = arguments or {}
-        return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, json=body, if_match=if_match)
+        options: RequestOptions = {"json": arguments or {}, "if_match": if_match, "query": {"site": site}}
+        return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, **options)
 
     async def control_tasks(
         self,
@@ -619,6 +624,56 @@ class AsyncClient(Connection):
         """Delete dead letters of a task without delivering them: all, or those with this `cause` or these `ids`."""
         query = {"cause": cause, "ids": None if ids is None else ",".join(_list_strings(ids)) or ","}
         return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant, query=query)
+
+    # ---- sites
+
+    async def add_site(
+        self,
+        name: str,
+        *,
+        labels: Mapping[str, str] | None = None,
+        tenant: str | None = None,
+        expires: Duration | None = None,
+        urls: Iterable[str] = (),
+        replace: bool = False,
+    ) -> SiteInvitation:
+        """Add a site, and return the one-time token with which it joins.
+
+        Args:
+            name: The name of the site, which sinks get in the column `_site`.
+            labels: Select its tasks. A site that is added again keeps its labels unless you give others.
+            tenant: The tenant whose tasks it runs.
+            expires: How long the token is valid. By default 7 days.
+            urls: The HTTPS addresses that the site dials, if they are not those of the nodes.
+            replace: Issue a token although the site has joined, for a new computer. The old one is refused at once.
+
+        """
+        body = {"name": name, "labels": None if labels is None else dict(labels), "tenant": tenant, "expires": expires}
+        more = {"urls": _list_strings(urls), "replace": replace}
+        return await self.request("POST", "/v1/sites", SiteInvitation, json=body | more)
+
+    async def list_sites(
+        self, *, task: str | None = None, label: Mapping[str, str] | Iterable[str] = (), tenant: str | None = None
+    ) -> list[Site]:
+        """List the sites, by name.
+
+        `task`: only the sites that run this task, each with only that task. `label`: only the sites that have all these
+        labels, given as a dictionary or as "KEY=VALUE".
+        """
+        pairs = [f"{key}={value}" for key, value in label.items()] if isinstance(label, Mapping) else label
+        return await self._get(list[Site], "sites", task=task, label=_list_strings(pairs), tenant=tenant)
+
+    async def get_site(self, name: str) -> Site:
+        """Get a site, with the state of each of its tasks."""
+        return await self._get(Site, "sites", name)
+
+    async def relabel_site(self, name: str, labels: Mapping[str, str | None]) -> Site:
+        """Set labels of a site; None removes a label. The site starts and stops tasks accordingly."""
+        return await self._change("PATCH", Site, "sites", name, json={"labels": dict(labels)})
+
+    async def revoke_site(self, name: str) -> Site:
+        """Refuse a site's token and credential from now on. The rows that it has delivered stay."""
+        return await self._change("DELETE", Site, "sites", name)
 
     # ---- nodes
 

@@ -8,6 +8,14 @@ SiteState = Literal["invited", "online", "offline", "revoked"]
 
 # ---- what a site and the main mesh exchange
 
+SITE_PATH = "/v1/site/"
+"""The prefix of the routes for sites. A site's credential is valid nowhere else."""
+ENROLL_PATH = SITE_PATH + "enroll"
+SYNC_PATH = SITE_PATH + "sync"
+INSTANCE_HEADER = "X-Collect-Instance"
+"""Identifies one start of a site's process, so that a clone is noticed: 8 to 64 random letters or digits."""
+MAX_PREVIOUS_INSTANCES = 64
+
 
 class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a site must know about the sink of a task. It never learns the sink's options.
@@ -110,6 +118,54 @@ class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     tasks: list[TaskReport] = []
 
 
+class EnrollRequest(msgspec.Struct, kw_only=True):
+    """Exchanges the one-time token of a site for its credential. The same request may be repeated.
+
+    - `name`, `secret`: from the token. The secret is in hexadecimal digits.
+    - `verifier`: the hash of the credential that the site has generated and saved, in hexadecimal digits.
+    """
+
+    name: str
+    secret: str
+    verifier: str
+
+
+class EnrollAnswer(msgspec.Struct, kw_only=True):
+    """The site has joined. `mesh`: the id of the main mesh. `urls`: the addresses to dial from now on."""
+
+    name: str
+    mesh: str
+    urls: list[str]
+
+
+class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A site's report, and its request for assignments. A new instance must send one before it delivers.
+
+    - `previous`: the last instance that the main mesh has accepted from this disk, and those that were started since.
+      Empty at the first start. If there are too many, keep the first and the latest.
+    - `digest`: that of the assignments which the site has.
+    """
+
+    report: SiteReport = msgspec.field(default_factory=SiteReport)
+    previous: list[str] = []
+    digest: str = ""
+
+
+class SyncAnswer(msgspec.Struct, kw_only=True):
+    """What a site should do.
+
+    - `assignments`: all its tasks. None if they are unchanged, or not known at the moment: the site keeps its own.
+    - `digest`: to send with the next request.
+    - `urls`: the addresses to dial from now on. If the list is empty, the site keeps its own.
+    - `interval`: the seconds until the next request.
+    """
+
+    assignments: list[Assignment] | None = None
+    digest: str = ""
+    urls: list[str] = []
+    interval: float = 2.0
+
+
 # ---- what users see
 
 
@@ -168,3 +224,18 @@ class Site(msgspec.Struct, kw_only=True):
     buffer_full: bool = False
     warnings: list[str] = []
     tasks: list[SiteTask] = []
+
+
+class SiteInvitation(msgspec.Struct, kw_only=True):
+    """A site that was added, and the token with which it joins.
+
+    - `token`: for `collect-node --upstream`. It works once, and only this answer contains it.
+    - `urls`: the addresses that the site will dial.
+    - `warnings`: for example that only this host can reach those addresses.
+    """
+
+    site: Site
+    token: str
+    expires_at: str
+    urls: list[str]
+    warnings: list[str] = []

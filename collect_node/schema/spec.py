@@ -353,6 +353,14 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         ),
     ] = []
     diff: DiffSpec | None = None
+    sites: Annotated[
+        dict[str, str] | None,
+        about(
+            "Run the task at every site that has all these labels, and write its records to the sink from this mesh. "
+            "`{}` selects all sites of the tenant.",
+            {"kind": "shop"},
+        ),
+    ] = None
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
