@@ -13,6 +13,7 @@
                  sources and sinks for these three systems
     transforms/  the transforms `fields` and `schema`
     starter/     the template for `collect plugins new`
+    upstream     stands for a sink of the main mesh in the task of a site
     bench        a source of synthetic records, and a sink that stores nothing
 
 The node uses these modules to find and configure any plugin:

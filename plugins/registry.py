@@ -21,6 +21,7 @@ from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
 from plugins.option_decoding import build_schema, find_nearest_name
+from plugins.upstream import BUFFER_PREFIX, build_buffer_class
 
 OWN_PACKAGE = "collect-node"
 BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}
@@ -116,8 +117,9 @@ class Registry:
 
     def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
         """Return the plugin class, or None if there is no working plugin of this name."""
-        entry = self._entries.get((kind, name))
-        return None if entry is None else _load_plugin(kind, entry)
+        if (entry := self._entries.get((kind, name))) is None:
+            return build_buffer_class(name) if kind == "sink" and name.startswith(BUFFER_PREFIX) else None
+        return _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:
         """Return the class, or None if there is no working source of this name."""

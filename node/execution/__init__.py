@@ -28,6 +28,7 @@ delivery never depends on them.
     sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
     records          gives JSON values to the plugins that are not `typed`
     progress         counts records and reports the progress of a shard
+    remote/          sinks on another node or in another mesh
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names
     plugin_context   what a plugin can use: rate limit, counters, named locks

@@ -13,7 +13,7 @@ from collect_node.plugin import Retryable
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
-from node.core.protocol.jobs import DeadLetter, JobKey
+from node.core.protocol.jobs import DeadLetter, Job, JobKey
 from node.problems import Refused
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
@@ -21,6 +21,8 @@ from state.facts import Fields, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
+MAX_SESSION_BYTES = 2 << 20
+"""Maximum bytes in one call of a session, in each direction."""
 WATCH_INTERVAL = 0.5
 """Seconds between two checks of a watched setting."""
 
@@ -175,6 +177,55 @@ class ReadComparedTask(Call[ComparedTask], name="diff.task"):
     id: str
     stream: str | None = None
     catch_up: bool = False
+
+
+class OpenSession(Call[str], name="session.open"):
+    """Start a job of the `UNLEASED_KINDS` on a node that can run the sinks of its spec. Answer: the id of the session.
+
+    `roots`, `origin`: see `TaskRequirements`. `owner`: the site that alone may use the session.
+    """
+
+    job: Job
+    roots: dict[str, str] = {}
+    origin: str = ""
+    owner: str = ""
+
+
+class SessionOutput(msgspec.Struct, array_like=True):
+    """What the job of a session has written since the last call.
+
+    `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
+    """
+
+    data: bytes = b""
+    is_full: bool = False
+    has_ended: bool = False
+    error: str = ""
+    code: str = ""
+    retryable: bool = True
+
+
+class ExchangeSession(Call[SessionOutput], name="session.exchange"):
+    """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute."""
+
+    session: str
+    data: bytes = b""
+    wait: bool = False
+    owner: str = ""
+
+
+class CloseSession(Call[None], name="session.close"):
+    """End the input of a session's job."""
+
+    session: str
+
+
+class ReadSession(Call[bytes], name="session.read"):
+    """The job of a session -> its node: pass on `output`, and `wait` for input. Answer: the input; empty at its end."""
+
+    session: str
+    output: bytes
+    wait: bool
 
 
 PLUGIN_CALLS = {

@@ -18,6 +18,7 @@ from node.services.page.service import PageService
 from node.services.resources.service import ResourceService
 from node.services.retention.service import RetentionService
 from node.services.secrets.service import SecretService
+from node.services.sessions import SessionService
 from node.services.settings.service import SettingService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
@@ -33,6 +34,7 @@ SERVICES: tuple[type[Service], ...] = (
     EventService,
     LockService,
     CacheService,
+    SessionService,
     WarmingService,
     EnrollmentService,
     AccessService,

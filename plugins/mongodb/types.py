@@ -93,6 +93,22 @@ def restore_original(plain: Any) -> Any:
     return plain
 
 
+def encode_original(value: Any) -> bytes:
+    """Encode a value that only MongoDB has, or one that remembers it. Raises TypeError."""
+    try:
+        return bson.encode({"value": getattr(value, "original", value)})
+    except BSONError as error:
+        raise TypeError(str(error)) from None
+
+
+def decode_original(data: bytes) -> Any:
+    """Return the value that `encode_original` was given, as the source yields it. Raises ValueError."""
+    try:
+        return bson.decode(data, TYPED_OPTIONS)["value"]
+    except (BSONError, KeyError) as error:
+        raise ValueError(f"not BSON: {error}") from None
+
+
 def _decode_other_value(value: Any) -> Any:
     return remember_original(to_extended_json(value), value)
 

@@ -26,6 +26,7 @@ from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_program_name
 from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
 from node.spec.streams import list_all_transforms
+from plugins.upstream import BUFFER_PREFIX
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
@@ -424,7 +425,7 @@ class LiveTask:
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
     """Return what a node must have to run the task."""
     plugins = [f"collector:{spec.source['plugin']}"]
-    plugins += [f"sink:{sink['plugin']}" for sink in spec.sink]
+    plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
     plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     return TaskRequirements(
@@ -436,6 +437,13 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         origin=origin,
         placement=spec.placement,
     )
+
+
+def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
+    """Return what a node must have to run only the sinks of the task."""
+    source = {"plugin": spec.source["plugin"]}  # its class decides how the sinks are created
+    sinks = TaskSpec(source=source, sink=spec.sink, tenant=spec.tenant, placement=spec.placement)
+    return derive_requirements(sinks, roots, origin)
 
 
 def _derive_step_requirements(spec: TaskSpec, group: TaskGroup) -> TaskRequirements:

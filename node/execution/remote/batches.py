@@ -1,0 +1,209 @@
+"""Encodes a batch for another process, so that its sink gets the same values as one in this process would.
+
+Columns travel as an Arrow IPC stream, and lists of records as MessagePack with an extension for each class that it
+lacks. Both are compressed with Zstandard. Positions, rejected records and drops are left out.
+"""
+
+import datetime as dt
+import struct
+import uuid
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+from msgspec.msgpack import Ext
+
+from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError, Schema
+from collect_node.plugin.changes import ChangeStep
+
+MAX_CELLS = 100_000_000
+"""Rows times columns of a batch. Arrow needs no bytes for a column of nulls, so the size alone is no limit."""
+_CODEC = pa.Codec("zstd", 1)
+_EXPANDING_TYPES = ("dictionary<", "run_end_encoded<", "_view")
+"""Arrow types in which a few bytes can stand for many large values."""
+_PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
+_DECIMAL, _DATETIME, _DATE, _TIME, _DURATION, _UUID, _JSON, _INTEGER, _TEXT, _BSON = range(10)
+
+
+class EncodedBatch(msgspec.Struct, array_like=True):
+    """`size`: the bytes of `data` before compression. `announces`: the batch ends where it starts."""
+
+    stream: str
+    schema: Schema
+    change: ChangeStep | None
+    announces: bool
+    is_arrow: bool
+    size: int
+    data: bytes
+
+
+def encode_batch(batch: Batch) -> EncodedBatch:
+    """Raises RecordError for a record with a value of an unknown class."""
+    records = batch.records
+    table = _decode_dictionaries(records.table) if isinstance(records, Columns) else None
+    is_arrow = table is not None and table.num_columns > 0 and not _has_expanding_type(table.schema)
+    raw = _write_table(table) if is_arrow else _write_records(records)
+    data = _CODEC.compress(raw, asbytes=True)
+    return EncodedBatch(batch.stream, batch.schema, batch.change, batch.start == batch.end, is_arrow, len(raw), data)
+
+
+def decode_batch(encoded: EncodedBatch, number: int, *, max_bytes: int) -> Batch:
+    """Return the batch with the positions `(number - 1, number]`. Raises Permanent (code "malformed")."""
+    if not 0 <= encoded.size <= max_bytes:
+        raise Permanent(f"a batch has {encoded.size:,} bytes; the limit is {max_bytes:,}", code="malformed")
+    try:
+        raw = _CODEC.decompress(encoded.data, encoded.size)
+        records = Columns(_read_table(raw)) if encoded.is_arrow else _read_records(raw)
+    except (pa.ArrowException, OSError, ValueError, TypeError, ArithmeticError, RecursionError, struct.error) as error:
+        raise Permanent(f"a batch is malformed: {error}", code="malformed") from None
+    start = number if encoded.announces and not records else number - 1
+    return Batch(encoded.stream, records, start, number, encoded.size, schema=encoded.schema, change=encoded.change)
+
+
+# ---- columns
+
+
+def _decode_dictionaries(table: pa.Table) -> pa.Table:
+    for index, field in enumerate(table.schema):
+        if pa.types.is_dictionary(field.type):
+            plain = field.type.value_type
+            table = table.set_column(index, field.with_type(plain), table.column(index).cast(plain))
+    return table
+
+
+def _has_expanding_type(schema: pa.Schema) -> bool:
+    return any(word in str(field.type) for field in schema for word in _EXPANDING_TYPES)
+
+
+def _write_table(table: pa.Table) -> pa.Buffer:
+    stream = pa.BufferOutputStream()
+    with pa.ipc.new_stream(stream, table.schema) as writer:
+        writer.write_table(table)
+    return stream.getvalue()
+
+
+def _read_table(raw: pa.Buffer) -> pa.Table:
+    for message in pa.ipc.MessageReader.open_stream(raw):
+        if message.type != "schema" and (message.type != "record batch" or _is_compressed(message.metadata)):
+            raise ValueError("it must consist of uncompressed record batches")
+    table = pa.ipc.open_stream(raw).read_all()
+    if _has_expanding_type(table.schema) or len({*table.column_names}) < max(table.num_columns, 1):
+        raise ValueError("it has a column of a type that is not allowed, two of the same name, or none")
+    if table.num_rows * max(table.num_columns, 10) > MAX_CELLS:
+        raise ValueError(f"it has more than {MAX_CELLS:,} values")
+    table.validate(full=True)
+    return table
+
+
+def _is_compressed(metadata: pa.Buffer) -> bool:
+    """Check whether `Message.header.compression` is set; see Message.fbs of Arrow. pyarrow has no limit for it."""
+
+    def read_number(form: str, at: int) -> int:
+        return int(struct.unpack_from(form, metadata, at)[0])
+
+    def locate_field(table: int, index: int) -> int:
+        offsets = table - read_number("<i", table)
+        return read_number("<H", offsets + 4 + 2 * index) if 4 + 2 * index < read_number("<H", offsets) else 0
+
+    header = (message := read_number("<I", 0)) + locate_field(message, 2)
+    return bool(locate_field(header + read_number("<I", header), 3))
+
+
+# ---- records
+
+
+def _write_records(records: Sequence[Record]) -> bytes:
+    try:
+        return msgspec.msgpack.encode(
+            [{name: at if type(at) in _PLAIN else _pack_value(at) for name, at in row.items()} for row in records]
+        )
+    except (OverflowError, UnicodeEncodeError, TypeError, RecursionError):
+        return msgspec.msgpack.encode(list(map(_pack_record, records)))
+
+
+def _pack_record(record: Record) -> Any:
+    try:
+        return _pack_value(record)
+    except (TypeError, RecursionError) as error:
+        raise RecordError(record, f"it cannot be sent: {error}", code="type") from None
+
+
+def _pack_value(value: Any) -> Any:
+    if (pack := _PACKERS.get(type(value))) is not None:
+        return pack(value)
+    if hasattr(value, "original") or type(value).__module__.startswith("bson."):
+        from plugins.mongodb.types import encode_original
+
+        return Ext(_BSON, encode_original(value))
+    for base, pack in _PACKERS.items():
+        if isinstance(value, base):
+            return pack(value)
+    raise TypeError(f"a value of the class {type(value).__name__} cannot be stored")
+
+
+def _pack_text(value: str) -> Any:
+    if value.isascii():
+        return str(value)
+    try:
+        return value.encode().decode()
+    except UnicodeEncodeError:
+        return Ext(_TEXT, value.encode(errors="surrogatepass"))
+
+
+_PACKERS: dict[type, Callable[[Any], Any]] = {  # a subclass comes before its base
+    type(None): lambda _: None,
+    bool: bool,
+    float: float,
+    int: lambda value: int(value) if -(1 << 63) <= value < 1 << 64 else Ext(_INTEGER, b"%x" % value),
+    JsonText: lambda value: Ext(_JSON, value.encode(errors="surrogatepass")),
+    str: _pack_text,
+    **dict.fromkeys((bytes, bytearray, memoryview), bytes),
+    Decimal: lambda value: Ext(_DECIMAL, str(value).encode()),
+    dt.datetime: lambda value: Ext(_DATETIME, value.isoformat().encode()),
+    dt.date: lambda value: Ext(_DATE, value.isoformat().encode()),
+    dt.time: lambda value: Ext(_TIME, value.isoformat().encode()),
+    dt.timedelta: lambda value: Ext(_DURATION, b"%d" % (value // dt.timedelta.resolution)),
+    uuid.UUID: lambda value: Ext(_UUID, value.bytes),
+    dict: lambda value: {_pack_key(name): _pack_value(item) for name, item in value.items()},
+    **dict.fromkeys((list, tuple), lambda value: list(map(_pack_value, value))),
+}
+
+
+def _pack_key(name: Any) -> Any:
+    """Refuse a name with a lone surrogate, because an `Ext` cannot be a key."""
+    packed = _pack_value(name) if type(name) in _PLAIN else str(name)
+    if isinstance(packed, Ext):
+        raise TypeError("the name of a field is not Unicode")
+    return packed
+
+
+def _decode_bson(data: bytes) -> Any:
+    from plugins.mongodb.types import decode_original
+
+    return decode_original(data)
+
+
+_UNPACKERS: dict[int, Callable[[bytes], Any]] = {
+    _DECIMAL: lambda data: Decimal(data.decode()),
+    _DATETIME: lambda data: dt.datetime.fromisoformat(data.decode()),
+    _DATE: lambda data: dt.date.fromisoformat(data.decode()),
+    _TIME: lambda data: dt.time.fromisoformat(data.decode()),
+    _DURATION: lambda data: dt.timedelta(microseconds=int(data)),
+    _UUID: lambda data: uuid.UUID(bytes=data),
+    _JSON: lambda data: JsonText(data.decode(errors="surrogatepass")),
+    _INTEGER: lambda data: int(data, 16),
+    _TEXT: lambda data: data.decode(errors="surrogatepass"),
+    _BSON: _decode_bson,
+}
+
+
+def _unpack_value(code: int, data: memoryview) -> Any:
+    if code not in _UNPACKERS:
+        raise ValueError(f"it has a value of the unknown kind {code}")
+    return _UNPACKERS[code](bytes(data))
+
+
+def _read_records(raw: pa.Buffer) -> list[Record]:
+    return msgspec.msgpack.decode(raw, type=list[dict[str, Any]], ext_hook=_unpack_value)

@@ -1,0 +1,72 @@
+"""Messages on the byte stream of a session. A frame is its length (4 bytes, big-endian) and one MessagePack value."""
+
+from collections import deque
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from collect_node.plugin import Permanent
+from node.calls import Ask
+from node.execution.loop import JobControl
+from node.execution.plugin_calls import ReadSession
+
+M = TypeVar("M")
+
+
+def encode_frame(message: object) -> bytes:
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(4) + body
+
+
+class FrameReader(Generic[M]):
+    """Splits a byte stream into messages of a type. `max_bytes`: the limit of one frame."""
+
+    def __init__(self, message_type: Any, max_bytes: int) -> None:
+        self._decode, self._max_bytes = msgspec.msgpack.Decoder(message_type).decode, max_bytes
+        self._pending = bytearray()
+
+    def feed(self, data: bytes) -> list[M]:
+        """Return the messages that `data` completes. Raises Permanent (code "malformed")."""
+        self._pending += data
+        messages = []
+        while len(self._pending) >= 4:
+            if (length := int.from_bytes(self._pending[:4])) > self._max_bytes:
+                raise Permanent(f"a message has {length:,} bytes; the limit is {self._max_bytes:,}", code="malformed")
+            if len(self._pending) < 4 + length:
+                break
+            try:
+                messages.append(self._decode(self._pending[4 : 4 + length]))
+            except (ValueError, RecursionError) as error:
+                raise Permanent(f"a message is malformed: {error}", code="malformed") from None
+            del self._pending[: 4 + length]
+        return messages
+
+
+class SessionEnd(Generic[M]):
+    """The end of a session at the job that serves it. `session`: the `run` in the key of that job."""
+
+    def __init__(self, ask: Ask, control: JobControl, session: str, reader: FrameReader[M]) -> None:
+        self._ask, self._control, self._session, self._reader = ask, control, session, reader
+        self._messages = deque[M]()
+        self._output = bytearray()
+
+    def send(self, message: object) -> None:
+        """Queue a message. It leaves when `receive` has to wait, or with `flush`."""
+        self._output += encode_frame(message)
+
+    async def receive(self) -> M | None:
+        """Return the next message. None: the caller is gone, or the job must stop."""
+        while not self._messages:
+            data = await self._control.wait_interruptibly(lambda: self._exchange(wait=True))
+            if not data:
+                return None
+            self._messages += self._reader.feed(data)
+        return self._messages.popleft()
+
+    async def flush(self) -> None:
+        if self._output:
+            await self._exchange(wait=False)
+
+    async def _exchange(self, *, wait: bool) -> bytes:
+        output, self._output = bytes(self._output), bytearray()
+        return await self._ask(ReadSession(self._session, output, wait))

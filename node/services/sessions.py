@@ -1,0 +1,199 @@
+"""Sessions: byte streams between a caller on any node and a job in a worker of a node that reaches a sink.
+
+`OpenSession` chooses that node and starts the job. The caller then sends and receives with `ExchangeSession`, and the
+job with `ReadSession`. Any node takes these calls, because the id of a session names its node.
+
+A session holds at most two pieces of input, which gives back-pressure. Nothing is sent twice and nothing is stored:
+after any failure the caller opens a new session, and learns from the sink's position where to continue.
+"""
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from gossip.identity import NodeId
+from node.calls import Call, handles
+from node.core.protocol.jobs import Job, JobReport
+from node.core.scheduling.task import derive_sink_requirements
+from node.execution.plugin_calls import (
+    MAX_SESSION_BYTES,
+    CloseSession,
+    ExchangeSession,
+    OpenSession,
+    ReadSession,
+    SessionOutput,
+)
+from node.problems import build_refusal
+from node.runtime.calls import NoAnswer
+from node.service import Service, ServiceHost
+from node.spec.effective import decode_spec
+
+T = TypeVar("T")
+POLL_SECONDS = 10.0
+"""The longest that a call waits. The caller then asks again."""
+IDLE_TIMEOUT = 60.0
+"""Seconds without a call after which a session ends."""
+MAX_DURATION = 30 * 86_400.0
+"""Seconds."""
+MAX_PER_OWNER, MAX_OWNED = 2, 24
+"""Sessions of one site, and of all sites, on one node. Each has a connection to its sink."""
+
+
+class StartSession(Call[str], name="session.start"):
+    """The node that has chosen -> the chosen node: start the job. Answer: the id of the session."""
+
+    job: Job
+    owner: str
+
+
+@dataclass(eq=False)
+class _Session:
+    owner: str
+    used_at: float
+    input: list[bytes] = field(default_factory=list)
+    output: bytearray = field(default_factory=bytearray)
+    is_closed: bool = False
+    report: JobReport | None = None
+
+
+class SessionService(Service):
+    """Carries the sessions of remote sinks and of sites."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        super().__init__(host)
+        self._sessions: dict[str, _Session] = {}
+        self._waiters: dict[object, list[asyncio.Future[None]]] = {}
+        """A session, or None for the number of sessions -> those who wait for it to change."""
+        self._jobs: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for job in self._jobs:
+                job.cancel()
+
+    @handles
+    async def _open_session(self, call: OpenSession) -> str:
+        core = self.host.core
+        needs = derive_sink_requirements(decode_spec(call.job.spec), call.roots, call.origin or core.me)
+        objections = core.steward.leasing.explain_node_eligibility(needs)
+        if not (eligible := [node for node, reasons in objections.items() if not reasons]):
+            members = core.ownership.members
+            reasons = "; ".join(f"{members[node].meta.name} {why[0]}" for node, why in [*objections.items()][:3])
+            raise build_refusal(503, "no-node", f"no node can write to the sink now: {reasons}")
+        node = core.me if core.me in eligible else secrets.choice(eligible)
+        return await self._call_node(node, StartSession(call.job, call.owner))
+
+    async def _call_node(self, node: NodeId, call: Call[T]) -> T:
+        try:
+            return await self.host.rpc.call_node(node, call, timeout=POLL_SECONDS + 5)
+        except NoAnswer as error:
+            raise build_refusal(503, "unavailable", f"the node that writes to the sink is lost: {error}") from None
+
+    @handles
+    async def _start_session(self, call: StartSession) -> str:
+        if call.owner:
+            await self._wait_for_room(call.owner)
+        name = f"{self.host.core.me}-{secrets.token_hex(12)}"
+        self._sessions[name] = session = _Session(call.owner, time.monotonic())
+        self._jobs.add(job := asyncio.create_task(self._run_job(name, session, call.job)))
+        job.add_done_callback(self._jobs.discard)
+        return name
+
+    async def _wait_for_room(self, owner: str) -> None:
+        """An owner who opens too many sessions has lost some, so the one that was used least recently is closed."""
+
+        def list_running(only: str = "") -> list[_Session]:
+            return [at for at in self._sessions.values() if at.owner and only in ("", at.owner) and not at.report]
+
+        def has_room() -> bool:
+            return len(list_running(owner)) < MAX_PER_OWNER and len(list_running()) < MAX_OWNED
+
+        if len(own := [session for session in list_running(owner) if not session.is_closed]) >= MAX_PER_OWNER:
+            self._close(min(own, key=lambda session: session.used_at))
+        if not await self._wait_until(None, has_room):
+            raise build_refusal(503, "busy", "too many deliveries are in progress; try again", retry_after=2)
+
+    async def _run_job(self, name: str, session: _Session, job: Job) -> None:
+        try:
+            session.report = await self.host.run_in_worker(replace(job, key=replace(job.key, run=name)), MAX_DURATION)
+            self._notify(session)
+            self._notify(None)
+            await self._wait_until(session, lambda: session.is_closed, IDLE_TIMEOUT)
+        finally:
+            del self._sessions[name]
+
+    @handles
+    async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
+        if (node := self._locate_session(call.session)) != self.host.core.me:
+            return await self._call_node(node, call)
+        session = self._sessions.get(call.session)
+        if session is None or session.owner != call.owner or session.is_closed:
+            raise build_refusal(410, "session-ended", "the session has ended; open a new one")
+        if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
+            raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
+        session.input += [call.data] if call.data else []
+        session.used_at = time.monotonic()
+        self._notify(session)
+
+        def is_ready() -> bool:
+            return bool(session.report or session.output) or (not call.wait and len(session.input) <= 1)
+
+        await self._wait_until(session, is_ready)
+        data, session.output = bytes(session.output[:MAX_SESSION_BYTES]), session.output[MAX_SESSION_BYTES:]
+        if (report := session.report) is None or session.output:
+            return SessionOutput(data, is_full=len(session.input) > 1)
+        self._close(session)
+        error = report.error or ("" if report.state == "done" else "the job that writes to the sink was stopped")
+        return SessionOutput(data, has_ended=True, error=error, code=report.code, retryable=report.retryable)
+
+    @handles
+    async def _close_session(self, call: CloseSession) -> None:
+        if (node := self._locate_session(call.session)) != self.host.core.me:
+            await self._call_node(node, call)
+        elif session := self._sessions.get(call.session):
+            self._close(session)
+
+    @handles
+    async def _read_input(self, call: ReadSession) -> bytes:
+        if (session := self._sessions.get(call.session)) is None:
+            return b""
+        session.output += call.output
+        self._notify(session)
+        while call.wait and not await self._wait_until(session, lambda: bool(session.input or session.is_closed)):
+            if time.monotonic() - session.used_at > IDLE_TIMEOUT:
+                self._close(session)
+        self._notify(session)
+        return session.input.pop(0) if call.wait and not session.is_closed else b""
+
+    def _locate_session(self, name: str) -> NodeId:
+        node = NodeId(name.partition("-")[0])
+        if node != self.host.core.me and node not in self.host.core.ownership.get_live_nodes():
+            raise build_refusal(410, "session-ended", "the node of the session is gone; open a new one")
+        return node
+
+    def _close(self, session: _Session) -> None:
+        session.is_closed = True
+        self._notify(session)
+
+    def _notify(self, subject: object) -> None:
+        for waiter in self._waiters.pop(subject, ()):
+            if not waiter.done():
+                waiter.set_result(None)
+
+    async def _wait_until(self, subject: object, holds: Callable[[], bool], seconds: float = POLL_SECONDS) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not holds():
+                    self._waiters.setdefault(subject, []).append(waiter := asyncio.get_running_loop().create_future())
+                    await waiter
+        if not (result := holds()):
+            self._notify(subject)  # forgets this waiter
+        return result

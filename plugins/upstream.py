@@ -1,0 +1,43 @@
+"""Stands for a sink of the main mesh in the task of a site.
+
+How a run is planned depends on what its sink can do, and a site may not even have that plugin. So the name of the
+stand-in lists those traits, as in "upstream:append+upsert+mirrors_changes". No package registers it. The records go to
+`node.execution.remote.buffer_sink`, which takes them only from the tasks that the main mesh has assigned.
+"""
+
+import functools
+
+from collect_node.plugin import PluginOptions, Sink
+
+BUFFER_PREFIX = "upstream:"
+MODES = frozenset({"append", "replace", "upsert"})
+FLAGS = ("mirrors_changes", "stages_runs", "upserts_by_default")
+"""Attributes of `Sink`."""
+FLUSHES = "flushes"
+"""The sink overrides `Sink.flush`."""
+
+
+class UpstreamOptions(PluginOptions, kw_only=True):
+    """The fields of the `Assignment`. The task starts over if one of them changes."""
+
+    task: str
+    created_ms: int
+    generation: int = 0
+
+
+class UpstreamSink(Sink[UpstreamOptions]):
+    """A sink of the main mesh."""
+
+    typed = separates_streams = routes_changes = True
+
+
+async def _flush(*_: object) -> None:
+    """Do nothing: the class only shows that the method exists."""
+
+
+@functools.lru_cache(maxsize=64)
+def build_buffer_class(name: str) -> type[Sink]:
+    """Return the class with the traits that the name lists. It is never instantiated."""
+    traits = set(name.removeprefix(BUFFER_PREFIX).split("+"))
+    members = {"modes": MODES & traits, **{flag: flag in traits for flag in FLAGS}}
+    return type(UpstreamSink.__name__, (UpstreamSink,), members | ({"flush": _flush} if FLUSHES in traits else {}))
