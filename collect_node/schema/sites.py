@@ -12,6 +12,7 @@ SITE_PATH = "/v1/site/"
 """The prefix of the routes for sites. A site's credential is valid nowhere else."""
 ENROLL_PATH = SITE_PATH + "enroll"
 SYNC_PATH = SITE_PATH + "sync"
+DELIVERY_PATH = SITE_PATH + "deliveries"
 INSTANCE_HEADER = "X-Collect-Instance"
 """Identifies one start of a site's process, so that a clone is noticed: 8 to 64 random letters or digits."""
 MAX_PREVIOUS_INSTANCES = 64

@@ -2,8 +2,8 @@
 
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
-records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size; they
-belong to no run.
+records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
+"receive" stores what a site delivers. These belong to no run.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -26,6 +26,7 @@ from collect_node.plugin import (
     Source,
 )
 from node.core.protocol.jobs import (
+    FixedPlan,
     Job,
     JobCounts,
     JobReport,
@@ -38,8 +39,9 @@ from node.execution.first_run import DeferredSinks, may_commit_first_run
 from node.execution.inspection import TaskInspector
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
-from node.execution.planning import PlanInterrupted, RunPlanner, narrow_to_only_stream
+from node.execution.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.remote.buffer_sink import BufferSink
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.steps import StepRunner
@@ -155,6 +157,12 @@ class JobRun:
                     return {"state": "done", "notes": msgspec.to_builtins(await inspector.inspect())}
                 finally:
                     self._step = inspector.step
+            case "receive":
+                from node.execution.remote.receiver import Receiver
+
+                self._step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+                await Receiver(self.plugins, self.control).receive_deliveries()
+                return {"state": "done"}
             case "erase":
                 return {"state": "done", "notes": await self._erase_records()}
             case "release" | "measure":
@@ -262,6 +270,8 @@ class JobRun:
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
+        if publish and self.job.since is not None and not self.job.letters and self.plugins.writes_to_buffer:
+            await self._agree_on_cursor()
         sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
         self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
         await pipeline.run()
@@ -280,6 +290,12 @@ class JobRun:
             await self._publish_run(("0",), progress.records)
         return {"state": "done"}
 
+    async def _agree_on_cursor(self) -> None:
+        """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
+        plan = await agree_on_plan(self.plugins, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since))
+        self.plugins = self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since))
+        self.job = self.plugins.job
+
     async def _publish_run(self, shards: Sequence[str], records: int) -> None:
         """Check all sinks before any of them publishes."""
         await self._create_verified_sinks()
@@ -296,6 +312,8 @@ class JobRun:
             if sink.verifiable:
                 await verify_sink(self.plugins, index, sink)
                 await require_shards(self.plugins, index, sink, self._digest_positions())
+            elif isinstance(sink, BufferSink) and (lost := await sink.list_lost_shards(self._digest_positions())):
+                raise ShardsLost(lost)
 
     def _digest_positions(self) -> dict[str, int]:
         """Map each finished shard to the digest of its last position."""

@@ -14,6 +14,7 @@ from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, Job, JobKey
+from node.execution.remote.buffer_calls import BUFFER_CALLS
 from node.problems import Refused
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
@@ -110,13 +111,17 @@ class ListResources(Call[list[ResourceUse]], name="resources.status"):
 
 
 class StoreDeadLetters(Call[None], name="letters.store"):
-    """Write the dead letters of a shard to its task's ledger. `origin`: the run from which their ids derive."""
+    """Write the dead letters of a shard to its task's ledger. `origin`: the run from which their ids derive.
+
+    `is_late`: they come from the delivery of a site's buffer, so the run may have ended.
+    """
 
     job: JobKey
     token: Token
     origin: str
     attempt: int
     letters: Sequence[DeadLetter]
+    is_late: bool = False
 
 
 class RaiseAlert(Call[None], name="alert-raise"):
@@ -230,7 +235,7 @@ class ReadSession(Call[bytes], name="session.read"):
 
 PLUGIN_CALLS = {
     value.wire_name: value
-    for value in vars().values()
+    for value in (*vars().values(), *BUFFER_CALLS)
     if isinstance(value, type) and issubclass(value, Call) and value.wire_name
 }
 """All calls above, by their wire names."""

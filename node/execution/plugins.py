@@ -47,6 +47,7 @@ from node.execution.plugin_calls import (
 )
 from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.records import protect_verbatim_fields
+from node.execution.remote.buffer_sink import BufferSink
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_surrogates
@@ -59,6 +60,7 @@ from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.net import NetworkRules
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
 from plugins.registry import PluginRegistry
+from plugins.upstream import BUFFER_PREFIX
 from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
 
 _Secret = tuple[str, tuple[str, ...] | None]
@@ -215,6 +217,8 @@ class JobPlugins:
 
     async def create_sink(self, index: int) -> Sink:
         table = self.spec.sink[index]
+        if self.writes_to_buffer:
+            return BufferSink(self.job, self._host.ask, table)
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if plugin_class.routes_changes and not self.job.legacy and self._follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
@@ -224,6 +228,11 @@ class JobPlugins:
             if sink is not None:
                 return sink
         return await self._initialize_sink(table)
+
+    @property
+    def writes_to_buffer(self) -> bool:
+        """Whether the main mesh has assigned the task to this site."""
+        return any(table["plugin"].startswith(BUFFER_PREFIX) for table in self.spec.sink)
 
     @property
     def _follows_log(self) -> bool:

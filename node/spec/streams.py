@@ -194,11 +194,11 @@ def _choose_sink_key(
     if rule.key or not own:
         return key
     columns = stream.schema.index_fields()
-    lacks_fields = several and columns and not all(_may_have_field(field, columns, steps) for field in own)
+    lacks_fields = several and columns and not all(may_have_field(field, columns, steps) for field in own)
     return key if lacks_fields else own
 
 
-def _may_have_field(field: str, columns: Collection[str], steps: Sequence[_Step]) -> bool:
+def may_have_field(field: str, columns: Collection[str], steps: Sequence[_Step]) -> bool:
     """Check whether records with these columns may have the field after the transforms."""
     try:
         for plugin, options in reversed(steps):

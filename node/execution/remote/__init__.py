@@ -4,6 +4,7 @@
     streams      splits the byte stream of a session into messages; the job's end of a session
     deliveries   the messages with which a site delivers its buffer
     buffer_sink  at a site: the sink of an assigned task, which commits into the buffer
+    buffer_calls its calls to the node, which keeps the buffer
     receiver     in the main mesh: writes a delivery to the real sink
     site_rules   adds `_site` to a batch, and refuses what a site may not send
     traits       what a site is told about a sink

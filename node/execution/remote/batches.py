@@ -15,8 +15,10 @@ import msgspec
 import pyarrow as pa
 from msgspec.msgpack import Ext
 
-from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError, Schema
-from collect_node.plugin.changes import ChangeStep
+from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError
+from node.execution.remote.deliveries import EncodedBatch
+
+__all__ = ["EncodedBatch", "decode_batch", "encode_batch"]
 
 MAX_CELLS = 100_000_000
 """Rows times columns of a batch. Arrow needs no bytes for a column of nulls, so the size alone is no limit."""
@@ -25,18 +27,6 @@ _EXPANDING_TYPES = ("dictionary<", "run_end_encoded<", "_view")
 """Arrow types in which a few bytes can stand for many large values."""
 _PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
 _DECIMAL, _DATETIME, _DATE, _TIME, _DURATION, _UUID, _JSON, _INTEGER, _TEXT, _BSON = range(10)
-
-
-class EncodedBatch(msgspec.Struct, array_like=True):
-    """`size`: the bytes of `data` before compression. `announces`: the batch ends where it starts."""
-
-    stream: str
-    schema: Schema
-    change: ChangeStep | None
-    announces: bool
-    is_arrow: bool
-    size: int
-    data: bytes
 
 
 def encode_batch(batch: Batch) -> EncodedBatch:

@@ -27,6 +27,7 @@ class WriteDeadLetters(Call[None], name="letters.write"):
     node: str
     token: Token
     letters: list[LetterFact]
+    is_late: bool = False
 
 
 class LetterWrites:
@@ -38,7 +39,8 @@ class LetterWrites:
     @handles
     async def _store_letters(self, call: StoreDeadLetters) -> None:
         for letters in chunk_letters(build_letter_facts(call.origin, call.letters, call.attempt, read_wall_ms())):
-            await self._send_to_replica(WriteDeadLetters(call.job, self._host.core.me, call.token, letters))
+            write = WriteDeadLetters(call.job, self._host.core.me, call.token, letters, call.is_late)
+            await self._send_to_replica(write)
 
     async def _send_to_replica(self, call: WriteDeadLetters) -> None:
         """Try one replica after the other. Raises Refused."""
@@ -57,9 +59,11 @@ class LetterWrites:
     async def _write_letters(self, call: WriteDeadLetters) -> None:
         job = call.job
         reader, run = self._store.open_task(job.task), job.run
-        if reader.live_task.has_run_ended(run):
+        if call.is_late:
+            run = run if run in reader.facts.runs else max(reader.facts.runs, default=run)
+        elif reader.live_task.has_run_ended(run):
             raise build_refusal(409, "ended", f"the run {run} has ended")
-        if is_lease_lost(reader, job, node=call.node, token=call.token):
+        elif is_lease_lost(reader, job, node=call.node, token=call.token):
             raise build_refusal(409, "ended", f"the lease of shard {job.shard} has ended")
         await self._write_fact(reader, run, call.letters)
 

@@ -1,0 +1,90 @@
+"""The calls with which the sink of an assigned task reaches the buffer of its node. Positions travel as JSON."""
+
+import msgspec
+
+from node.calls import Call
+
+PLAN_SHARD = "plan"
+"""The shard whose position is the plan of a run. It has no records."""
+
+
+class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
+    """A shard at the site.
+
+    `task`: the id in the main mesh. `local_task`, `generation`, `run`: those of the site's own task.
+    `definition`: the generation of the assignment, and the hash of the stream's settings.
+    """
+
+    task: str
+    local_task: str
+    stream: str
+    generation: int
+    run: str
+    shard: str
+    definition: tuple[int, str]
+
+
+class ShardState(msgspec.Struct, frozen=True, array_like=True):
+    """The `Checkpoint` of a shard."""
+
+    position: bytes = b"null"
+    records: int = 0
+    max_cursor: bytes = b"null"
+
+
+class OpenBuffer(Call[ShardState], name="buffer.open"):
+    """Discard the uncommitted data of a shard, and return its checkpoint.
+
+    `run`: an encoded `SiteRun` without its numbers. `continues`: the ledger knows earlier runs of this generation.
+    """
+
+    shard: BufferedShard
+    run: bytes
+    continues: bool
+    is_replay: bool
+
+
+class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
+    """`weight`: about the memory that the records take. `has_action`: see `ChangeStep`."""
+
+    expected: bytes
+    to: ShardState
+    records: int = 0
+    weight: int = 0
+    has_action: bool = False
+    only_announces: bool = False
+
+
+class BufferAnswer(msgspec.Struct, array_like=True):
+    """`moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible."""
+
+    moved: bytes | None = None
+    is_full: bool = False
+
+
+class AppendBuffer(Call[BufferAnswer], name="buffer.append"):
+    """Add frames of `Write` to the commit with the id `entry`, and perhaps commit it. Waits a while for room.
+
+    `offset`: the bytes that the commit has so far.
+    """
+
+    shard: BufferedShard
+    entry: str
+    offset: int
+    data: bytes
+    commit: BufferCommit | None = None
+
+
+class ReadBufferPositions(Call[dict[str, ShardState]], name="buffer.positions"):
+    """Return the checkpoints of all shards of the run."""
+
+    shard: BufferedShard
+
+
+class PublishBuffer(Call[None], name="buffer.publish"):
+    """Have the run published once its commits are delivered."""
+
+    shard: BufferedShard
+
+
+BUFFER_CALLS = (OpenBuffer, AppendBuffer, ReadBufferPositions, PublishBuffer)

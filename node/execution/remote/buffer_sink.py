@@ -1,0 +1,181 @@
+"""The sink of a task that the main mesh has assigned to this site. It commits into the buffer of the node."""
+
+import secrets
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Columns,
+    Permanent,
+    Position,
+    PositionMoved,
+    RecordError,
+    Retryable,
+    RunSummary,
+    Sink,
+    SinkContext,
+)
+from collect_node.plugin.exact_json import from_json, to_json
+from node.calls import Ask, Call, R
+from node.core.protocol.jobs import FixedPlan, Job, hash_position
+from node.execution.remote import buffer_calls as calls
+from node.execution.remote.deliveries import MAX_BATCH_BYTES, EncodedBatch, SiteRun, Write
+from node.execution.remote.streams import encode_frame
+from node.problems import PROBLEM_TYPE_PREFIX, Refused
+
+CHUNK_BYTES = 1 << 20
+"""Compressed bytes that are sent to the node at once."""
+COMMIT_WEIGHT = 32 << 20
+"""The sink asks for a commit at about this many bytes in the memory of the receiver."""
+_RECORD_WEIGHT = 8
+"""How much more memory records take as Python objects than as MessagePack."""
+_RETRY_DELAY, _PATIENCE = 2.0, 10 * 365 * 86_400.0
+"""Seconds. A shard waits for its buffer however long that takes."""
+
+
+class BufferSink(Sink[Any]):
+    """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.upstream`."""
+
+    typed = True
+
+    def __init__(self, job: Job, ask: Ask | None, table: Mapping[str, Any]) -> None:
+        self._job, self._ask = job, ask
+        self._shard = calls.BufferedShard(
+            task=table["task"],
+            local_task=job.key.task,
+            stream=job.stream.name if job.stream else "",
+            generation=job.generation,
+            run=job.sink_run,
+            shard="",
+            definition=(table.get("generation", 0), job.stream.identity if job.stream else ""),
+        )
+        self._stored = calls.ShardState()
+        self._is_full = False
+        self._begin_entry()
+
+    def _begin_entry(self) -> None:
+        self._entry, self._number, self._offset = secrets.token_hex(16), secrets.randbits(62), 0
+        self._frames, self._pending = bytearray(), calls.BufferCommit(expected=b"", to=self._stored)
+
+    @property
+    def needs_commit(self) -> bool:
+        return self._is_full or self._pending.weight >= COMMIT_WEIGHT
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        job = self._job
+        run = SiteRun(
+            stream=self._shard.stream,
+            label=job.stream.label if job.stream else "",
+            task_mode=job.mode,
+            mode=context.mode,
+            key=tuple(context.key),
+            replaces=context.replaces,
+            changes=context.changes,
+            version_field=context.version_field,
+        )
+        self._shard = replace(self._shard, shard=context.shard)
+        continues = bool(job.past and job.past.last_run)
+        call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters))
+        self._stored = stored = await self._call_node(call)
+        return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
+
+    def _decode_position(self, stored: bytes) -> Position:
+        """A plan is stored with the whole source state, which a restored site lacks, and gets this job's generation."""
+        position = from_json(stored)
+        if position is None or self._shard.shard != calls.PLAN_SHARD:
+            return position
+        plan, now = msgspec.convert(position, FixedPlan), self._job.stream
+        if now is not None:
+            counters = ("generation", "task_generation", "reset", "refreshes", "sink_generation")
+            streams = (replace(stream, **{name: getattr(now, name) for name in counters}) for stream in plan.streams)
+            plan = replace(plan, streams=tuple(streams))
+        return msgspec.to_builtins(plan)
+
+    async def write(self, batch: Batch) -> None:
+        announces = bool(batch.schema.fields) and batch.start == batch.end
+        if not (batch.records or batch.change or announces):
+            return
+        is_first, step = not (self._frames or self._pending.weight), batch.change
+        for encoded in list(_encode_parts(batch)):
+            self._number += 1
+            self._frames += encode_frame(Write(self._number, encoded))
+            has_content = batch.records or batch.schema.fields or (step and step.action)
+            weight = encoded.size * (1 if encoded.is_arrow else _RECORD_WEIGHT) if has_content else 0
+            self._pending = replace(self._pending, weight=self._pending.weight + weight)
+        has_action = self._pending.has_action or bool(step and step.action)
+        self._pending = replace(
+            self._pending, records=self._pending.records + len(batch.records), has_action=has_action
+        )
+        if announces and is_first and not (batch.records or step):  # no commit follows, because the position stays
+            await self._commit_entry(replace(self._pending, to=self._stored, only_announces=True))
+        while len(self._frames) >= CHUNK_BYTES:
+            chunk, self._frames = bytes(self._frames[:CHUNK_BYTES]), self._frames[CHUNK_BYTES:]
+            answer = await self._call_node(calls.AppendBuffer(self._shard, self._entry, self._offset, chunk))
+            self._is_full, self._offset = answer.is_full, self._offset + len(chunk)
+
+    async def flush(self, expected: Position) -> None:
+        """Do nothing: the records are on the disk already."""
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        del expected  # the node compares the position that `open` has returned
+        position = to.position
+        if self._shard.shard == calls.PLAN_SHARD:
+            plan = msgspec.convert(position, FixedPlan)
+            position = msgspec.to_builtins(replace(plan, notes={**self._job.notes, **plan.notes}))
+        state = calls.ShardState(
+            to_json(position), self._stored.records + self._pending.records, to_json(to.max_cursor)
+        )
+        await self._commit_entry(replace(self._pending, to=state))
+
+    async def _commit_entry(self, commit: calls.BufferCommit) -> None:
+        commit = replace(commit, expected=self._stored.position)
+        call = calls.AppendBuffer(self._shard, self._entry, self._offset, bytes(self._frames), commit)
+        answer = await self._call_node(call)
+        self._begin_entry()
+        if answer.moved is not None:
+            raise PositionMoved(self._decode_position(answer.moved))
+        self._stored, self._is_full = commit.to, answer.is_full
+
+    async def list_lost_shards(self, reported: Mapping[str, int]) -> list[str]:
+        """List the shards that are not at the position that they have reported. `reported`: see `hash_position`."""
+        stored = await self._call_node(calls.ReadBufferPositions(self._shard))
+        positions = {shard: from_json(state.position) for shard, state in stored.items()}
+        return [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
+
+    async def publish(self, run: RunSummary) -> None:
+        if not run.complete:
+            reason = "a site publishes a range only as a whole, and some of its shards have failed"
+            raise Permanent(f"{reason}; see why with `collect show` at the site, then retry the task", code="partial")
+        await self._call_node(calls.PublishBuffer(self._shard))
+
+    async def _call_node(self, call: Call[R]) -> R:
+        if self._ask is None:
+            raise Permanent("only a site can deliver to a main mesh", code="options")
+        try:
+            return await self._ask(call)
+        except Refused as refused:
+            code = refused.problem.type.removeprefix(PROBLEM_TYPE_PREFIX)
+            if refused.problem.status < 500:
+                raise Permanent(str(refused), code=code) from None
+            raise Retryable(str(refused), after=_RETRY_DELAY, give_up_after=_PATIENCE, code=code) from None
+
+
+def _encode_parts(batch: Batch) -> Iterator[EncodedBatch]:
+    """Encode a batch, in halves if it is too large. Raises RecordError."""
+    from node.execution.remote.batches import encode_batch
+
+    records, encoded = batch.records, encode_batch(batch)
+    if encoded.size <= MAX_BATCH_BYTES:
+        yield encoded
+    elif len(records) == 1:
+        reason = f"it has {encoded.size:,} bytes; a site can send at most {MAX_BATCH_BYTES:,}"
+        raise RecordError(records[0], reason, code="too-large")
+    else:
+        for half in (slice(len(records) // 2), slice(len(records) // 2, None)):
+            part = Columns(records.table[half]) if isinstance(records, Columns) else records[half]
+            yield from _encode_parts(replace(batch, records=part))

@@ -1,0 +1,110 @@
+"""What the receiver does to everything that a site sends: it refuses what the task forbids, and adds `_site`."""
+
+from collections.abc import Iterable, Sequence
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
+from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
+from collect_node.plugin.context import SITE
+from collect_node.schema.spec import TaskSpec
+from node.execution.remote.deliveries import SiteRun
+from node.spec import streams
+from plugins.registry import PluginRegistry
+
+_SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
+_OWN_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE, SITE})
+
+
+def _is_site_field(name: str) -> bool:
+    return name.strip().casefold() == SITE
+
+
+def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
+    """Put `_site` first. Rows without a key stay without one."""
+    return (SITE, *(name for name in key if not _is_site_field(name))) if key else ()
+
+
+def add_site(batch: Batch, site: str) -> Batch:
+    """Return the batch with the site in each record, in its schema and in its key. The records are changed in place."""
+    records, schema = batch.records, batch.schema
+    if isinstance(records, Columns):
+        table = records.table.select([name for name in records.table.column_names if not _is_site_field(name)])
+        records = Columns(table.append_column(SITE, pa.repeat(site, len(records))))
+    else:
+        given = [name for name in _list_fields(records) if _is_site_field(name)]
+        for record in records:
+            for name in given:
+                record.pop(name, None)
+            record[SITE] = site
+            if batch.change is not None and PREVIOUS_KEY in record:
+                record[PREVIOUS_KEY] = {**record[PREVIOUS_KEY], SITE: site}
+    fields = [field for field in schema.fields if not _is_site_field(field.name)]
+    declared = (*fields, _SITE_FIELD) if fields else ()
+    return replace(batch, records=records, schema=Schema(declared, add_site_to_key(schema.key)))
+
+
+def _list_fields(records: Sequence[Record]) -> Iterable[str]:
+    if isinstance(records, Columns):
+        return list(records.table.column_names)
+    return set[str]().union(*records)
+
+
+def _refuse(reason: str) -> Permanent:
+    return Permanent(f"the task does not allow {reason}", code="forbidden")
+
+
+class SiteRules:
+    """Checks the runs and the batches of a site against the main mesh's own copy of the task. Raises Permanent."""
+
+    def __init__(self, spec: TaskSpec, registry: PluginRegistry) -> None:
+        self._spec, self._registry = spec, registry
+        self._source = registry.get_source(spec.source["plugin"])
+        self._label = streams.get_stream_label(spec.source, self._source)
+
+    def check_run(self, run: SiteRun) -> None:
+        spec, table = self._spec, self._spec.sink[0]
+        if run.stream:
+            if not streams.has_several_streams(spec, self._source):
+                raise _refuse(f"the stream {run.stream!r}")
+            self._check_stream(run.stream)
+        if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
+            raise _refuse(f"the name {run.label!r} for the stream {run.stream!r}")
+        if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
+            raise _refuse(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
+        modes = self._registry.get_sink(table["plugin"]).modes
+        if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
+            raise _refuse(f"the sink mode {run.mode!r}")
+        if not run.stream and run.mode == "upsert" and tuple(table.get("key") or run.key) != run.key:
+            raise _refuse(f"the key {', '.join(run.key)}")
+
+    def check_batch(self, run: SiteRun, batch: Batch) -> None:
+        if batch.change is not None and not run.changes:
+            raise _refuse("changes")
+        if batch.records or batch.schema.fields or (batch.change and batch.change.action):
+            if not (run.stream or self._label):
+                self._check_stream(batch.stream)
+            self._check_fields(run.stream or batch.stream, batch)
+
+    def _check_stream(self, name: str) -> None:
+        def list_patterns(option: str) -> list[str]:
+            given = self._spec.source.get(option) if option in self._source.stream_filters else None
+            return [given] if isinstance(given, str) else [*(given or ())]
+
+        wanted, excluded = list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
+        is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)
+        is_excluded = any(streams.matches_stream(pattern, name) for pattern in excluded)
+        if not is_wanted or is_excluded or streams.merge_stream_rules(self._spec, name).skip:
+            raise _refuse(f"the stream {name!r}")
+
+    def _check_fields(self, stream: str, batch: Batch) -> None:
+        """Apply each `schema` transform that lists its fields again: the site may have left it out."""
+        tables = [*self._spec.transform, *streams.merge_stream_rules(self._spec, stream).transform]
+        for index, table in enumerate(tables):
+            is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
+            if is_policy and table.get("stream", "") in ("", stream):
+                later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
+                names = {*_list_fields(batch.records), *batch.schema.index_fields()} - _OWN_FIELDS
+                if new := [name for name in names if not streams.may_have_field(name, table["fields"], later)]:
+                    raise _refuse(f"the field {min(new)!r}, which its transform schema does not list")

@@ -1,0 +1,81 @@
+"""The route through which sites deliver their buffers. It passes their bytes to a session, and decodes none of them."""
+
+import time
+from typing import Annotated, Protocol
+
+import msgspec
+from aiohttp import web
+
+from collect_node.schema.sites import DELIVERY_PATH
+from collect_node.schema.spec import Limits, TaskSpec
+from node.api.request import read_body
+from node.api.route import post
+from node.api.signature import Param
+from node.core.protocol.jobs import Job, JobKey
+from node.execution.plugin_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
+from node.execution.remote.deliveries import DeliveryReply
+from node.problems import build_refusal
+from node.service import ServiceHost
+from sharding.ownership import NO_TOKEN
+
+BINARY = "application/octet-stream"
+GATHER_SECONDS = 1.0
+"""For how long a request that waits collects further answers, which saves the site a round trip for each."""
+PENALTY_SECONDS = 5.0
+"""For how long a site may open no session after it has sent malformed data."""
+
+
+class Directory(Protocol):
+    pass
+
+
+class DeliveryRoutes:
+    tag = "sites"
+
+    def __init__(self, host: ServiceHost, directory) -> None:
+        self._host, self._directory = host, directory
+        self._barred_until: dict[str, float] = {}
+
+    @post(
+        DELIVERY_PATH,
+        open=True,
+        body=bytes,
+        media=(BINARY,),
+        answer_media=(BINARY,),
+        problems=(401, 404, 409, 410, 413, 429, 503),
+    )
+    async def deliver_records(
+        self,
+        request: web.Request,
+        task: Annotated[str, Param("The id of an assigned task.")],
+        session: Annotated[str, Param("From the previous answer. Without it, a session is opened.")] = "",
+        *,
+        wait: Annotated[bool, Param("Wait a few seconds for the sink to answer.")] = False,
+    ) -> web.Response:
+        """Send a part of the buffer of a site to the sink of a task. Only sites use this operation."""
+        site = self._directory.authenticate_site(request)
+        spec = await self._directory.find_assigned_task(site, task)
+        data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
+        await self._directory.limit_bytes(site, len(data))
+        session = session or await self._open_session(site.name, task, spec)
+        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name))
+        if output.code == "malformed":
+            self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
+        return web.Response(body=msgspec.msgpack.encode(DeliveryReply(session, output)), content_type=BINARY)
+
+    async def _open_session(self, site: str, task: str, spec: TaskSpec) -> str:
+        if (wait := self._barred_until.get(site, 0) - time.monotonic()) > 0:
+            raise build_refusal(429, "site-limit", f"the site {site} has sent malformed data", retry_after=wait)
+        encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
+        key = JobKey(task, "", "receive")
+        job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, legacy=False, site=site)
+        return await self._host.rpc.call_local(OpenSession(job, owner=site))
+
+    async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
+        output, began = await self._host.rpc.call_local(call), time.monotonic()
+        while call.wait and 0 < len(output.data) < MAX_SESSION_BYTES and not output.has_ended:
+            if time.monotonic() - began > GATHER_SECONDS:
+                break
+            more = await self._host.rpc.call_local(msgspec.structs.replace(call, data=b""))
+            output = msgspec.structs.replace(more, data=output.data + more.data)
+        return output
