@@ -36,6 +36,7 @@ which `transfer` moves into the user's tables. `ownership` knows which tables an
 `constraints` respects the rules of the user's tables.
 `verify` reports which runs and rows the database still has. `group_commit` stores the first runs of small tasks in
 shared transactions, and each of them leaves one row of `receipts`.
+`sites` decides what a site may write into a table that many sites share.
 `single_commit` publishes a run with its only commit. `copies` reads a table back and repairs it, for `collect diff`.
 
 Changes. `change_source` loads the tables of a source that follows a log. `postgresql_slot` keeps the slot and the

@@ -15,8 +15,20 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable
+from collect_node.plugin.context import SITE
 from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
-from plugins.sql.database import Column, Database, ForeignKey, TableChange, TableSchema, WriteRules
+from plugins.site_tables import build_missing_column_error
+from plugins.sql.database import (
+    EVERY_ROW,
+    PLACEHOLDER,
+    Column,
+    Database,
+    ForeignKey,
+    SqlCondition,
+    TableChange,
+    TableSchema,
+    WriteRules,
+)
 from plugins.sql.state import SHARD_COLUMN, StateTables
 
 ColumnValues = Mapping[str, Sequence[Any]]
@@ -35,7 +47,8 @@ MAX_EXACT_FLOAT = 2**53
 class SchemaManager:
     """The tables of one schema. `context`: that of the sink.
 
-    Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table.
+    Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
+    selects the rows that the sink may count and delete: those of its `site`, or all rows.
     """
 
     def __init__(self, db: Database, context: PluginContext, *, may_alter: bool = True) -> None:
@@ -43,6 +56,8 @@ class SchemaManager:
         self.context = context
         self.may_alter = may_alter
         self.schema: str | None = context.options.schema
+        self.site = context.site
+        self.own_rows = SqlCondition(f"{db.quote_name(SITE)} = {PLACEHOLDER}", (self.site,)) if self.site else EVERY_ROW
         self._tables: dict[str, TableSchema | None] = {}
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
@@ -60,8 +75,24 @@ class SchemaManager:
         if name not in self._tables:
             async with self._db.combine_statements():
                 if table := await self._db.describe_table(self.schema, name):
+                    self._require_site_column(name, table)
                     self._tables[name] = table
         return self._tables.get(name)
+
+    def _require_site_column(self, name: str, table: TableSchema) -> None:
+        """Keep a site away from all tables that are not meant for sites."""
+        column = table.columns.get(SITE)
+        if self.site and not (column and column.value_type.kind in ("text", "null")):
+            raise build_missing_column_error(name)
+
+    async def has_own_rows(self, name: str) -> bool:
+        statement = f"SELECT 1 FROM {self.quote_table(name)} WHERE {self.own_rows.text} LIMIT 1"
+        return bool(await self._db.fetch_rows(statement, *self.own_rows.values))
+
+    def list_unique_keys(self, table: TableSchema) -> list[tuple[str, ...]]:
+        """List the unique keys by which rows may be updated. A site can only use those that include its name."""
+        keys = [table.primary_key, *(index.columns for index in table.indexes if index.unique)]
+        return [key for key in keys if key and (SITE in key or not self.site)]
 
     async def describe_columns(self, name: str) -> dict[str, Column]:
         """Return the columns of a table as `index_columns` does."""
@@ -109,6 +140,10 @@ class SchemaManager:
         system, declaration = field.native
         if system != (self._db.choose_column(Field("", TEXT)).native or ("",))[0]:
             return replace(field, native=None)
+        if self.site:
+            if (allowed := self._db.restrict_declaration(declaration)) is None:
+                return replace(field, native=None)
+            declaration = allowed
         if declaration not in self._declarations:
             self._declarations[declaration] = await self._db.resolve_declaration(declaration)
         resolved = self._declarations[declaration]
@@ -159,8 +194,38 @@ class SchemaManager:
                 for statement in self.build_unique_index(name, table, key):
                     await db.execute(statement)
                 return True
+        except Permanent as error:
+            if not self.site or table is None or error.code not in ("value", "refused"):
+                raise
+            listed = ", ".join(map(db.format_column, columns)) or "a unique index"  # the error may quote any row
+            raise Permanent(f"table {name} cannot get {listed}; change it by hand", code=error.code) from None
         finally:
             self.forget_table(name)
+
+    async def index_sites(self, name: str) -> None:
+        """Index the column of the site in a table without a key, so that the rows of one site are found quickly."""
+        index = self._db.quote_name(f"collect_{hashlib.blake2b(name.encode(), digest_size=6).hexdigest()}")
+        create = f"CREATE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_name(SITE)})"
+        if not self._db.is_columnar:
+            await self._apply_ddl(
+                name, lambda table: [] if table and (table.primary_key or table.indexes) else [create]
+            )
+
+    async def follow_table(self, name: str, staging: str, fields: Collection[str], key: Sequence[str]) -> None:
+        """Give a staging table the types that some columns of the user's table have. `fields`: their folded names."""
+        wanted = {at: column.field for at, column in (await self.describe_columns(name)).items() if at in fields}
+        wanted[SHARD_COLUMN] = self._db.choose_column(Field(SHARD_COLUMN, TEXT))
+        for _ in range(MAX_ALTER_ATTEMPTS):
+            known = index_columns(self._db, table := await self.track_table(staging))
+            changes = [
+                replace(column, nullable=known[at].nullable if at in known else column.name not in key)
+                for at, column in wanted.items()
+                if at not in known or (known[at].native != column.native and at != SHARD_COLUMN)
+            ]
+            if not changes:
+                return
+            await self.change_table(staging, table, changes, key)
+        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
 
     async def _alter_columns(self, name: str, table: TableSchema, columns: Sequence[Field]) -> None:
         for column in columns:
@@ -215,7 +280,8 @@ class SchemaManager:
 
     async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
-        known, columns = await self.describe_columns(keyed_table), await self.describe_columns(name)
+        table = await self.track_table(name)
+        known, columns = await self.describe_columns(keyed_table), index_columns(self._db, table)
         wanted = {field: known[field] for field in map(self._db.fold_case, key)}
         wider = [
             replace(column.field, name=columns[field].name)
@@ -223,10 +289,13 @@ class SchemaManager:
             if field in columns and column.value_type != columns[field].value_type and self._db.typed
         ]
         follows = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
-        if columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
+        if self.site:  # other sites have their keys there too, so it is never dropped
+            if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
+                raise Retryable(f"table {keyed_table}: another site has changed its key columns", code="conflict")
+        elif columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
             await self.drop_table(name)
         elif wider:
-            await self.change_table(name, await self.track_table(name), wider)
+            await self.change_table(name, table, wider)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
             quoted_name, listed = self.quote_table(name), self._db.quote_columns(key)

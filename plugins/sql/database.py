@@ -268,6 +268,8 @@ class Database(abc.ABC):
     """Whether a transaction can create and change tables."""
     swaps_tables: ClassVar[bool] = False
     """Whether the dialect has `is_swappable`, `wait_for_readers` and `swap_tables`."""
+    is_columnar: ClassVar[bool] = False
+    """Whether a column is scanned so quickly that it needs no index."""
     takes_tables: ClassVar[bool] = False
     """Whether the dialect has `insert_table`."""
     column_commit_bytes: ClassVar[int] = 0
@@ -278,6 +280,8 @@ class Database(abc.ABC):
 
     label: str
     """The server and database, for error messages; without credentials."""
+    hides_details = False
+    """Whether errors leave out the details that may quote stored rows, because a site will read them."""
     _in_block = False
     """Whether a block of `transaction` is running."""
 
@@ -536,6 +540,10 @@ class Database(abc.ABC):
 
     async def resolve_declaration(self, declaration: str) -> str | None:
         """Return a declaration from a source of this system as this database takes it. None: it lacks the type."""
+        return declaration
+
+    def restrict_declaration(self, declaration: str) -> str | None:
+        """Return the part of a site's declaration that may be used for a column of all sites. None: no part."""
         return declaration
 
     def format_column(self, column: Field) -> str:

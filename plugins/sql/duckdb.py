@@ -57,7 +57,7 @@ _ISO_INTERVAL = (
 
 class Duckdb(Database):
     name = "DuckDB"
-    nulls_last = takes_tables = swaps_tables = True
+    nulls_last = takes_tables = swaps_tables = is_columnar = True
     row_comparisons = False
     for_update = for_share = ""  # a transaction has the file for itself
     types = {"name": "VARCHAR", "integer": "BIGINT", "text": "VARCHAR", "timestamp": "TIMESTAMPTZ"}

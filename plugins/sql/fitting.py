@@ -28,6 +28,7 @@ from collect_node.plugin import (
     parse_type,
     types,
 )
+from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import SchemaEvolution, transpose_records
 from collect_node.plugin.values import to_json_value
 from plugins.sql.coercion import ValueCheck, build_value_check
@@ -49,6 +50,14 @@ _Checks = dict[str, tuple[str, ValueCheck]]
 def parse_column_type(word: str) -> Type:
     """Parse a word of the option `types`. Raises ValueError."""
     return parse_type(old[1] if (old := _OLD_WORD.fullmatch(word)) else word)
+
+
+def build_site_key_error(table: str, key: Sequence[str]) -> Permanent:
+    return Permanent(
+        f"this site has the key ({', '.join(key)}), but table {table!r} does not, and other sites share that table. "
+        "Give the sink a `key` that suits all sites, and make it the table's primary key; or choose another table",
+        code="schema-changed",
+    )
 
 
 class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +119,8 @@ class TableFitter(SinkPart):
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
+            if self.schemas.site:
+                fields = await self._restrict_site_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
             is_strict = plan.constrained or (stored and not legacy)
             batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
@@ -127,10 +138,35 @@ class TableFitter(SinkPart):
                 self._refuse_coerced_values(batch, fitted.values, checks)
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
+                if self.schemas.site and table is None:
+                    await self.schemas.index_sites(plan.table)
                 has_several_tables = "{stream}" in self._context.options.table
                 for notice in notices:
                     self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
+        if self.schemas.site:
+            raise Retryable(f"table {plan.name}: other sites are changing its columns", code="conflict")
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    async def _restrict_site_fields(
+        self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]
+    ) -> list[Field]:
+        """Keep the declarations of one site from harming the others. Raises Permanent if its key would.
+
+        NOT NULL is ignored. A native type is only used for a new column: a cast to it could change stored values.
+        """
+        db, known, restricted = self.db, index_columns(self.db, table), []
+        if table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key):
+            own = self.schemas.own_rows
+            others = f"SELECT 1 FROM {self.schemas.quote_table(plan.table)} WHERE NOT ({own.text}) LIMIT 1"  # noqa: S608
+            is_used = self.schemas.list_unique_keys(table) or await db.fetch_rows(others, *own.values)
+            if is_used and await self.schemas.is_table_current(plan.table):
+                raise build_site_key_error(plan.name, plan.key)
+        for field in fields:
+            old, native = known.get(db.fold_case(field.name)), field.native
+            if native and old and db.restrict_declaration(old.declaration) != native[1]:
+                native = db.choose_column(replace(field, native=None)).native
+            restricted.append(replace(field, nullable=True, native=native))
+        return restricted
 
     def _build_value_checks(self, stored: Sequence[Field], declared: Schema) -> _Checks:
         """A column needs no check if the source declares its field in the same way."""
@@ -220,6 +256,8 @@ class TableFitter(SinkPart):
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
         if self._context.legacy and not self.db.typed and field.name not in self._overrides:
             field = Field(field.name, types.NULL)  # version 1.0.0 declared no types there
+        if self.schemas.site and field.name == SITE:
+            key = key or [field]  # a key gets a collation that tells all names apart
         return self.db.choose_column(field, key, compact=self._compact)
 
     def _require_storable(self, _: Field, target: Type, value: Any) -> Any:

@@ -39,10 +39,13 @@ from plugins.sql.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMov
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.transfer import RowTransfer
+from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import MAX_REFUSALS, OnDelete, RefusedWrite, TableWrite, name_staging_table
 
 MAX_RECORDS, MAX_BYTES = 60_000, 32 << 20
 """What the mirror holds in memory: more than one window of the log."""
+MAX_COUNTED_ROWS = 1000
+"""The rows that a commit of a site counts in each table that it has changed."""
 
 
 class _Target(NamedTuple):
@@ -149,8 +152,7 @@ class Mirror(SinkPart):
 
     async def _find_stored_key(self, table: str) -> Sequence[str]:
         described = await self.schemas.describe_table(table)
-        unique = [index.columns for index in described.indexes if index.unique] if described else []
-        return (described and described.primary_key) or next(iter(unique), ())
+        return next(iter(self.schemas.list_unique_keys(described)), ()) if described else ()
 
     # ---- the commit
 
@@ -293,6 +295,10 @@ class Mirror(SinkPart):
             await self._swap_tables(transfer, names)
             for name in names if transfer.starts_over else ():
                 stale[name] = await self._list_stale_columns(name, loaded[name])
+        if self.schemas.site:  # another site may create a dropped table again, so only a count reveals the loss
+            verifier = SqlVerifier(self.db, self.state, self.schemas)
+            for name in sorted({*self._swaps, *(target.name for target in self._writers if not target.load)}):
+                await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
         checkpoint = Checkpoint(to.position, self._stored)
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
         if self.db.transactional_ddl:
@@ -399,7 +405,7 @@ class Mirror(SinkPart):
 
     async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
         """List the columns that the task has created, and that the source no longer has."""
-        if not loaded or await self.ownership.is_table_shared(name):
+        if not loaded or self.schemas.site or await self.ownership.is_table_shared(name):
             return []
         own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
         columns = await self.schemas.describe_columns(name)

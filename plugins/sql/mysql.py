@@ -621,6 +621,9 @@ class Mysql(ServerDatabase):
             return "utf8mb4_nopad_bin"
         return "utf8mb4_bin" if self._is_mysql_5 else "utf8mb4_0900_bin"
 
+    def restrict_declaration(self, declaration: str) -> str | None:
+        return re.sub(r" COLLATE \w+$", "", declaration)
+
     async def resolve_declaration(self, declaration: str) -> str | None:
         plain, _, collation = declaration.rpartition(" COLLATE ")
         if plain and not await self.fetch_rows(_COLLATION_EXISTS, collation):

@@ -15,7 +15,7 @@ from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, 
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.sql.constraints import delete_rows
-from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, match_keys
+from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, join_and, match_keys
 from plugins.sql.writer import ROWS_PER_STATEMENT, ShardWriter, TableWrite, build_soft_delete
 
 MOVED_ROWS = "_collect_moved"
@@ -195,6 +195,7 @@ class ChangeWriter(ShardWriter):
         db, quoted, columns = self.db, self.schemas.quote_table(table), await self.schemas.describe_columns(table)
         if not columns:
             return
+        where = join_and([self.schemas.own_rows, where])
         if self.on_delete == "delete":
             await delete_rows(db, quoted, await self.schemas.find_foreign_keys(table, incoming=True), where)
             await self.state.record_deletions(table, MAX_VERIFIED_ROWS)

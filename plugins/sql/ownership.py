@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plugin import Field, Permanent
 from collect_node.plugin.types import INTEGER_RANGES
+from plugins.site_tables import name_sites_owner
 from plugins.sql.columns import SinkPart, index_columns
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.state import DELETED_AT, SHARD_COLUMN, STREAM_PLACEHOLDER, TABLES, TARGETS
@@ -39,6 +40,11 @@ class TableClaim(enum.StrEnum):
     """A mirror has stored rows in the table, or in the staging table that the claim names."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `plugins.sql.swap`. It ends with that table."""
+    SITES = "sites"
+    """Its sites share the table; see `plugins.sql.sites`."""
+
+
+_SHARED_CLAIMS = (TableClaim.SITES, TableClaim.CREATED, TableClaim.DECLARED)
 
 
 @dataclasses.dataclass(eq=False)
@@ -49,6 +55,11 @@ class TableOwnership(SinkPart):
     _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
     _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
     """The description of each table after which the claims were last read."""
+
+    @property
+    def owner(self) -> str:
+        """The task that owns the columns. All sites of a task own them together."""
+        return name_sites_owner(self.task) if self.schemas.site else self.task
 
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
@@ -73,10 +84,10 @@ class TableOwnership(SinkPart):
     async def refresh_claims(self, only: str = "") -> None:
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
         table = self.schemas.quote_table(CLAIMS_TABLE)
-        statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
+        statement = f"SELECT name, claim, field FROM {table} WHERE task IN ({PLACEHOLDER}, {PLACEHOLDER})"
         names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
         statement += f" AND name = {PLACEHOLDER}" * len(names)
-        for name, claim, field in await self.db.fetch_rows(statement, self.task, *names):
+        for name, claim, field in await self.db.fetch_rows(statement, self.task, self.owner, *names):
             self._claims.setdefault((name, claim), set()).add(field)
 
     async def reload_claims(self) -> None:
@@ -97,7 +108,8 @@ class TableOwnership(SinkPart):
         if columns:
             rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
             insert = f"INSERT INTO {self.schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES {rows}"
-            values = [value for column in columns for value in (self.task, name, claim.value, column)]
+            task = self.owner if claim in _SHARED_CLAIMS else self.task
+            values = [value for column in columns for value in (task, name, claim.value, column)]
             await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
 
     async def drop_staging_table(self, name: str, staging: str) -> None:
@@ -118,7 +130,9 @@ class TableOwnership(SinkPart):
                     await self.add_claim(name, TableClaim.JOINED)
 
     async def is_table_shared(self, table: str) -> bool:
-        """Tell whether the table may have rows from before this task, or from another task."""
+        """Tell whether the table may have rows from before this task, or from another task. A site has its own rows."""
+        if self.schemas.site:
+            return False
         return self.has_claim(table, TableClaim.JOINED) or bool(await self.state.find_other_writer(table))
 
     async def has_added_values(self, name: str) -> bool:

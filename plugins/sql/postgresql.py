@@ -443,6 +443,9 @@ class Postgresql(ServerDatabase):
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
         return postgresql_types.choose_column(field)
 
+    def restrict_declaration(self, declaration: str) -> str | None:
+        return declaration if postgresql_types.is_built_in(declaration) else None
+
     async def resolve_declaration(self, declaration: str) -> str | None:
         if not postgresql_types.is_declaration(declaration):
             return None
@@ -683,7 +686,8 @@ class Postgresql(ServerDatabase):
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
-        text = strip_query_wrapper(str(error)).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
+        text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
+        text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
         return self._build_error(text, kind, code, remedy)
 
 

@@ -107,7 +107,7 @@ class SqlPublisher(SinkPart):
         if [*map(tuple, await self.state.select_rows(TARGETS, "run"))] == [(run.run,)]:
             names = await self.state.list_tables()
             async with self.verifier.track_deletions(names):
-                await self.transfer.sweep_missing_rows(names, task=run.task, run=run.run, on_delete=self.on_delete)
+                await self.transfer.sweep_missing_rows(names, run, self.on_delete)
 
     async def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.

@@ -41,6 +41,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
+from plugins.site_tables import is_empty_site_batch
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import SqlOptions, connect_database, list_database_files
 from plugins.sql.copies import TableCopy
@@ -52,6 +53,7 @@ from plugins.sql.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
 from plugins.sql.publish import SqlPublisher
 from plugins.sql.receipts import expand_receipt, is_receipt
 from plugins.sql.single_commit import commit_and_publish
+from plugins.sql.sites import admit_site, check_site_batch, check_site_key
 from plugins.sql.state import (
     IDENTITIES,
     NEW_CHECKPOINT,
@@ -129,7 +131,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    stages_runs = True
+    stages_runs = separates_sites = True
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = typed = mirrors_changes = True
     first_run_modes = frozenset({"upsert"})
@@ -140,6 +142,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._db: Database | None = None
         self._mirror: Mirror | None = None
         self._pending: dict[str, PendingRecords] = {}
+        self._admitted: set[str] = set()
         self._count = self._bulk_count = self._size = 0
         self._announced = False
         """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
@@ -163,8 +166,17 @@ class SqlSink(Sink[SqlSinkOptions]):
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
+        if self.context.site:
+            check_site_key(context.key)
+            if STREAM_PLACEHOLDER not in self.options.table:
+                await self._admit_site(self.options.table)
         async with db.combine_statements():
             return await self._open_shard(db, context)
+
+    async def _admit_site(self, name: str) -> None:
+        if name not in self._admitted:
+            await admit_site(self._ownership, name)
+            self._admitted.add(name)
 
     async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
         await self._verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
@@ -202,7 +214,12 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def write(self, batch: Batch) -> None:
         if batch.change is not None and not (batch.records or batch.schema.fields):  # a checkpoint
             return
+        if self.context.site and is_empty_site_batch(batch):
+            return
         name = self._name_table(batch)
+        if self.context.site:
+            check_site_batch(batch)
+            await self._admit_site(name)
         if self._mirror is not None:
             await self._mirror.add_batch(name, batch)
             return
@@ -396,7 +413,8 @@ class SqlSink(Sink[SqlSinkOptions]):
             return await verifier.verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
-        return await erase_rows(await self._ensure_connected(erasure.task), self._state, self._schemas, erasure)
+        await self._ensure_connected(erasure.task)
+        return await erase_rows(self._ownership, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         await self._ensure_connected(erasure.task)
@@ -436,7 +454,8 @@ class SqlSink(Sink[SqlSinkOptions]):
         if self._db is None:
             options = self.options
             self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
-            self._state = StateTables(self._db, options.schema, task, options.table)
+            self._db.hides_details = bool(self.context.site)
+            self._state = StateTables(self._db, options.schema, task, options.table, site=self.context.site)
             self._schemas = SchemaManager(self._db, self.context)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
             self._verifier = SqlVerifier(self._db, self._state, self._schemas)

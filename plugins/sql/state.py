@@ -56,8 +56,8 @@ SHARDS_PER_STATEMENT = 500
 class StateTables:
     """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
 
-    def __init__(self, db: Database, schema: str | None, task: str, target: str) -> None:
-        self._db = db
+    def __init__(self, db: Database, schema: str | None, task: str, target: str, *, site: str = "") -> None:
+        self._db, self._site = db, site
         self.target = target
         self._scope = {"task": task, "target": target}
         self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
@@ -194,9 +194,9 @@ class StateTables:
 
     async def record_deletions(self, name: str, rows: int) -> None:
         """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
-        await self._db.execute(
-            f"UPDATE {self.quoted_names[COUNTS]} SET min_rows = min_rows - {rows:d} WHERE name = {PLACEHOLDER}", name
-        )
+        where, values = self.build_where(name=name) if self._site else (f"name = {PLACEHOLDER}", [name])
+        update = f"UPDATE {self.quoted_names[COUNTS]} SET min_rows = min_rows - {rows:d}"
+        await self._db.execute(f"{update} WHERE {where}", *values)
 
     def build_where(self, **fields: Any) -> tuple[str, list[Any]]:
         """Build a condition on columns that have these values."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Erasure, Field, Permanent, types
+from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from plugins.sql import swap
 from plugins.sql.columns import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.constraints import check_foreign_key, delete_rows, find_incoming_foreign_keys, find_referring_table
@@ -20,6 +20,7 @@ from plugins.sql.database import (
     SqlCondition,
     TableChange,
     TableSchema,
+    join_and,
 )
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
@@ -101,6 +102,10 @@ class RowTransfer:
             field = self._db.fold_case(column.name)
             if (old := existing.get(field)) is None:
                 changes.append(column)
+            elif self._schemas.site:  # the table was fitted first, so it is at least as wide
+                if await self._schemas.would_round_integers(self._staged[name][0], old.field):
+                    problem = f"another site has made the column {old.name} of table {name} a float"
+                    raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
             elif field not in fixed and name not in self._redefined:
                 # A column of integers that gets fractions becomes a float, or text if no number can hold both.
                 is_mixed = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
@@ -229,26 +234,29 @@ class RowTransfer:
             return False
         return True
 
-    async def sweep_missing_rows(self, names: Sequence[str], *, task: str, run: str, on_delete: OnDelete) -> None:
+    async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        key_tables = {
-            name: table for name in names if (table := await self._schemas.describe_table(name_key_table(task, name)))
-        }
+        own, key_names = (
+            self._schemas.own_rows,
+            {name: name_key_table(self._ownership, name, run.key) for name in names},
+        )
+        key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
         for name, references in reversed((await find_incoming_foreign_keys(self._schemas, existing)).items()):
-            quoted_name, key_table = map(self._schemas.quote_table, (name, name_key_table(task, name)))
+            quoted_name, key_table = map(self._schemas.quote_table, (name, key_names[name]))
             key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
-            old = f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}"
-            where = f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old})"
+            old = join_and([own, SqlCondition(f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}", (run.run,))])
+            unseen = SqlCondition(f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old.text})", old.values)
+            where = join_and([own, unseen])
             if on_delete == "delete":
-                await delete_rows(self._db, quoted_name, references, SqlCondition(where, (run,)))
+                await delete_rows(self._db, quoted_name, references, where)
             else:
-                await self._db.execute(*build_soft_delete(self._db, quoted_name, where), run)
-            await self._db.execute(f"DELETE FROM {key_table} WHERE {old}", run)
+                await self._db.execute(*build_soft_delete(self._db, quoted_name, where.text), *where.values)
+            await self._db.execute(f"DELETE FROM {key_table} WHERE {old.text}", *old.values)
 
     async def _check_table_empty(self, table: str) -> None:
-        if await self._db.fetch_rows(f"SELECT 1 FROM {self._schemas.quote_table(table)} LIMIT 1"):
+        if await self._schemas.has_own_rows(table):
             raise Permanent(
                 f"table {table!r} of {self._db.label} has rows from elsewhere, which a full run would delete; "
                 "choose another table, or empty this one and retry",
@@ -263,7 +271,7 @@ class RowTransfer:
         Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
         columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
         """
-        quoted_name, where = self._schemas.quote_table(table), EVERY_ROW
+        quoted_name, where = self._schemas.quote_table(table), self._schemas.own_rows
         key = await self._choose_merge_key(table, keys) if table in self._staged else ()
         if key:
             columns, same = await self._match_columns(table), []
@@ -273,7 +281,8 @@ class RowTransfer:
                 if columns[field].kind == "text":
                     same.append(" = ".join(map(self._db.exact_text.format, pair)))
             rows = self._build_staged_from_clause(table, shards)
-            where = SqlCondition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
+            missing = SqlCondition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
+            where = join_and([where, missing])
         await delete_rows(self._db, quoted_name, keys, where)
         return key
 
@@ -287,10 +296,11 @@ class RowTransfer:
         own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
         has_others = any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
-        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(self._db, keys, EVERY_ROW):
+        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(
+            self._db, keys, self._schemas.own_rows
+        ):
             columns = await self._match_columns(name)
-            candidates = [table.key, *(index.columns for index in table.indexes if index.unique)]
-            return next((names for names in candidates if names and {*names} <= {*columns}), ())
+            return next((names for names in self._schemas.list_unique_keys(table) if {*names} <= {*columns}), ())
         return ()
 
     async def _insert_staged_rows(self, table: str, shards: SqlCondition, key: Sequence[str]) -> None:
@@ -320,10 +330,11 @@ class RowTransfer:
         return f"FROM {staging} AS staged WHERE staged.{self._db.quote_name(SHARD_COLUMN)} IN ({shards.text})"
 
 
-async def erase_rows(db: Database, state: StateTables, schemas: SchemaManager, erasure: Erasure) -> int:
+async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
     """Delete records from the tables, the staging tables and the lists of keys. Returns the number of rows."""
+    db, state, schemas = ownership.db, ownership.state, ownership.schemas
     tables = await state.select_rows(TABLES, "name, staging")
-    key_tables, total = {name_key_table(erasure.task, name) for name, _ in tables}, 0
+    key_tables, total = {name_key_table(ownership, name) for name, _ in tables}, 0
     for name in sorted(key_tables | {name for row in tables for name in row if name}):
         if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
             continue

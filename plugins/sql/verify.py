@@ -3,7 +3,7 @@
 A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
 that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many
 rows each table has, and the sink lowers that number whenever it deletes rows. Counting stops at `MAX_VERIFIED_ROWS`,
-so that it costs the same for any larger table.
+so that it costs the same for any larger table. A site counts its own rows only.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -46,6 +46,13 @@ class SqlVerifier(SinkPart):
             row = {"name": name, "min_rows": await self._count_rows(name)}
             await self.state.upsert_row(COUNTS, row, "name")
 
+    async def raise_count(self, name: str, limit: int) -> None:
+        """Record that a table has grown, counting up to `limit` rows. A loss stays visible. Needs a transaction."""
+        recorded = await self.state.select_rows(COUNTS, "min_rows", name=name)
+        if not recorded or recorded[0][0] < limit:
+            rows = max([await self._count_rows(name, limit), *(count for (count,) in recorded)])
+            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": rows}, "name")
+
     @contextlib.asynccontextmanager
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
         """Note the rows that the block deletes from these tables, which other tasks may share. Needs a transaction."""
@@ -86,11 +93,12 @@ class SqlVerifier(SinkPart):
         problem = problem if await self.schemas.describe_table(name) else "does not exist"
         return problem and f"table {name!r} of {self.db.label} {problem}"
 
-    async def _count_rows(self, name: str) -> int:
+    async def _count_rows(self, name: str, limit: int = MAX_VERIFIED_ROWS) -> int:
         if await self.schemas.describe_table(name) is None:
             return 0
-        first_rows = f"SELECT 1 AS one FROM {self.schemas.quote_table(name)} LIMIT {MAX_VERIFIED_ROWS}"
-        [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows")
+        own = self.schemas.own_rows
+        first_rows = f"SELECT 1 AS one FROM {self.schemas.quote_table(name)} WHERE {own.text} LIMIT {limit}"
+        [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows", *own.values)
         return int(count)
 
     async def verify_shards(
@@ -104,7 +112,7 @@ class SqlVerifier(SinkPart):
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions
-            staging = await self._list_written_tables(context.run)
+            staging = [*map(self.schemas.quote_table, await self._list_written_tables(context.run))]
             staged = await self._count_staged_rows(staging)
             damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
             for shard in sorted(damaged) if discard else ():
@@ -124,16 +132,16 @@ class SqlVerifier(SinkPart):
         if not await self.db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
             return
         for table in await self._list_written_tables(context.run):
-            if deletes or await self.db.fetch_rows(f"SELECT 1 FROM {table} LIMIT 1"):
+            if deletes or await self.schemas.has_own_rows(table):
                 return
         async with self.db.transaction():
             if await self.state.read_last_published_run() != (context.generation, context.run):
                 await self.db.execute(f"DELETE {committed}", *values)
 
     async def _list_written_tables(self, run: str) -> list[str]:
-        """Return the quoted names of the existing tables into which the run writes."""
+        """Return the names of the existing tables into which the run writes."""
         names = [staging or name for name, staging in await self.state.select_rows(TABLES, "name, staging", run=run)]
-        return [self.schemas.quote_table(name) for name in names if await self.schemas.describe_table(name)]
+        return [name for name in names if await self.schemas.describe_table(name)]
 
     async def _count_staged_rows(self, staging_tables: Sequence[str]) -> Counter[str]:
         column, counts = self.db.quote_name(SHARD_COLUMN), Counter[str]()

@@ -10,6 +10,7 @@ import dataclasses
 import hashlib
 import operator
 import random
+import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -37,7 +38,7 @@ from collect_node.plugin.values import to_json_value
 from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SinkPart
 from plugins.sql.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
-from plugins.sql.fitting import FittedBatch, TableFitter, TablePlan
+from plugins.sql.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import DELETED_AT, SHARD_COLUMN, TABLES
 from plugins.sql.swap import plan_swap
@@ -150,7 +151,7 @@ class ShardWriter(SinkPart):
             text = b""
         names = set[str]().union(*records)
         keys = {type(record.get(field)) for field in self.context.key for record in records}
-        suspect = keys & {list, dict, type(None)} or not all(map(_is_column_name, names))
+        suspect = keys & {list, dict, type(None)} or not all(map(is_column_name, names))
         if not text or suspect or self.db.may_refuse_values(records, text):
             for record in records:
                 self._validate_record(record)
@@ -162,7 +163,7 @@ class ShardWriter(SinkPart):
             name in names and not table[name].null_count and not table[name].type.num_fields
             for name in self.context.key
         )
-        return keyed and all(map(_is_column_name, names))
+        return keyed and all(map(is_column_name, names))
 
     def _validate_record(self, record: Record) -> None:
         for field in self.context.key:
@@ -170,7 +171,7 @@ class ShardWriter(SinkPart):
                 reason = f"the key field {field!r} is missing, null, a list or an object"
                 raise RecordError(record, reason, code="key")
         for name, value in record.items():
-            if not _is_column_name(name):
+            if not is_column_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
                 to_json(to_json_value(value))
@@ -186,10 +187,10 @@ class ShardWriter(SinkPart):
             task, run = self.context.task, self.context.run
             staging = name_staging_table(task, run, name) if self.staged else ""
             self.schemas.check_column_names(name, ())
-            if self._key:
+            if self._key and not self.schemas.site:
                 await self.ownership.record_existing_rows(name)
             async with self.db.transaction():
-                if not self._key:
+                if not (self._key or self.schemas.site):
                     await self.state.claim_table(name)
                 await self.ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
@@ -202,7 +203,7 @@ class ShardWriter(SinkPart):
         await self.open_destination(name)
         names = [field.name for field in schema.fields]
         typed = all(field.type != NULL or self.db.choose_column(field).native for field in schema.fields)
-        if typed and {*self._key} <= {*names} and all(map(_is_column_name, names)):
+        if typed and {*self._key} <= {*names} and all(map(is_column_name, names)):
             await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
     async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
@@ -299,7 +300,8 @@ class ShardWriter(SinkPart):
             and self.on_delete != "keep"
             and not (self.context.changes or CHANGE in names)
         ):
-            await self.schemas.ensure_key_table(name_key_table(self.context.task, name), table, self._key, RUN_COLUMN)
+            key_table = name_key_table(self.ownership, name, self._key)
+            await self.schemas.ensure_key_table(key_table, name if self.schemas.site else table, self._key, RUN_COLUMN)
         rules, columns = await self.schemas.read_write_rules(name), await self.schemas.describe_columns(table)
         given = {self.db.fold_case(field): field for field in names}
         written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
@@ -336,16 +338,16 @@ class ShardWriter(SinkPart):
         given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
-        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if _is_column_name(field.name))}
+        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
         await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
         constrained = self.context.mode != "append" and not (self.schemas.context.legacy or self.context.mixes_streams)
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
         key = key if {*key} <= names else ()
         if key and not self.context.key and not isinstance(records, Columns):
             _refuse_null_keys(records, key)
-        if constrained and known is not None and not self.starts_over:
+        if constrained and known is not None and (self.schemas.site or not self.starts_over):
             await self._require_same_key(name, known, key)
-        if self.staged and not destination.prepared:
+        if self.staged and not (destination.prepared or self.schemas.site):
             await self._prepare_staging(name, known, key)
         plan = TablePlan(
             name=name,
@@ -358,23 +360,44 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not (self.starts_over and destination.standalone),
             extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
         )
-        try:
-            fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
-        except Permanent as error:
-            if self.context.changes and error.code == "schema-changed":
-                raise self._explain_changed_type(name, error) from error
-            raise
-        finally:
-            self.schemas.forget_if_missing(destination.table)
+        fit = self._fit_shared_table if self.staged and self.schemas.site else self._fit_table
+        fitted = await fit(plan, batch, columnar=columnar, partial=partial)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
         self._changed_values += fitted.changed
         return fitted
 
+    async def _fit_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
+        try:
+            return await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
+        except Permanent as error:
+            if (self.context.changes or self.schemas.site) and error.code == "schema-changed":
+                raise self._explain_changed_type(plan.name, error) from error
+            raise
+        finally:
+            self.schemas.forget_if_missing(plan.table)
+
+    async def _fit_shared_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
+        """Fit the table that all sites share, and then let the staging table of this site follow it."""
+        name, staging = plan.name, plan.table
+        extra = tuple(field for field in plan.extra if field.name != SHARD_COLUMN)
+        plan = replace(plan, table=name, defers_key=False, inherits=False, extra=extra)
+        fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
+        if not self._destinations[name].prepared and (table := await self.schemas.describe_table(name)):
+            await self._copy_table(name, table)
+            if not await self.schemas.is_table_current(name):  # the copy may have wider types
+                fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
+        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
+        await self.schemas.follow_table(name, staging, written, self._key)
+        return fitted
+
     def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
         """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
         problem = f"table {name}: {error}"
-        if self.context.mode == "append":
+        if self.schemas.site:  # a full refresh does not change the types of a shared table
+            remedy = "Other sites share that column; to change its type, alter the table by hand."
+            problem = re.sub(r"To replace the copy with the new type, run `.*?`\.", remedy, problem)
+        elif self.context.mode == "append":
             remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
             problem = f"{problem.partition(' To replace the copy')[0]} {remedy}"
         return Permanent(problem, code=error.code)
@@ -383,6 +406,8 @@ class ShardWriter(SinkPart):
         old = table.primary_key
         differs = old and key and {*map(self.db.fold_case, old)} != {*map(self.db.fold_case, key)}
         if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
+            if self.schemas.site:
+                raise build_site_key_error(name, key)
             raise Permanent(
                 f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}). To "
                 f"replace the copy with the new key, run `{self.schemas.context.refresh_command}`. To keep the old "
@@ -501,7 +526,7 @@ class ShardWriter(SinkPart):
             else:
                 keys = replace(write, table=write.table.select([*self._key]))
             await self._insert_values(
-                name_key_table(self.context.task, write.name), keys, {RUN_COLUMN: self.context.run}
+                name_key_table(self.ownership, write.name, self._key), keys, {RUN_COLUMN: self.context.run}
             )
 
     async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
@@ -586,9 +611,9 @@ class ShardWriter(SinkPart):
             ) from None
 
 
-def name_key_table(task: str, table: str) -> str:
-    """Return the name of the table that records which run wrote each key last."""
-    return _name_internal_table(task, table)
+def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = ()) -> str:
+    """Return the name of the table that records which run wrote each key last. Sites with the same `key` share it."""
+    return _name_internal_table(ownership.owner, table, *(key if ownership.schemas.site else ()))
 
 
 def name_staging_table(task: str, run: str, table: str) -> str:
@@ -606,7 +631,7 @@ def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, 
     return f"UPDATE {quoted_name} SET {column.quoted} = {placeholder} WHERE {column.quoted} IS NULL AND ({where})", now
 
 
-def _is_column_name(name: str) -> bool:
+def is_column_name(name: str) -> bool:
     return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
 
 

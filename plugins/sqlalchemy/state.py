@@ -2,7 +2,8 @@
 
 `_collect_writers` has one row for each value of the option `table`. Each transaction of the sink first updates this
 row, which locks it, and then reads the state in it. So positions and records are committed together, and a writer
-that wakes up late sees that its position has moved.
+that wakes up late sees that its position has moved. A site keeps its own task in a second row, so that the cost of a
+commit does not grow with the number of sites.
 
 Rows that must stay hidden wait in `_collect_chunks`, as compressed chunks of text. They need no table of their own, so
 staging takes no DDL, which some databases commit at once and others cannot use before it is committed.
@@ -133,11 +134,13 @@ def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
 class TargetStore:
     """The state and the chunks for one value of the option `table`."""
 
-    def __init__(self, db: sa.Connection, schema: str | None, table: str) -> None:
+    def __init__(self, db: sa.Connection, schema: str | None, table: str, site: str = "") -> None:
         self.db, self.schema = db, schema
         self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
         self._positions, self._chunks = define_tables(schema)
         self._is_own = self._positions.c.target == self.target
+        self._site_target = site and hashlib.blake2b(f"{self.target}{site}".encode(), digest_size=16).hexdigest()
+        self._is_site = self._positions.c.target == self._site_target
         self._is_ready = False
 
     def read_state(self) -> TargetState:
@@ -145,7 +148,18 @@ class TargetStore:
         if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
             return TargetState()
         content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
-        return TargetState() if content is None else msgspec.json.decode(content, type=TargetState)
+        state = TargetState() if content is None else msgspec.json.decode(content, type=TargetState)
+        if self._site_target:
+            content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_site))
+            self._other_tasks, state.tasks = state.tasks, msgspec.json.decode(content or "{}", type=dict[str, Task])
+        return state
+
+    def _write_state(self, state: TargetState) -> None:
+        if self._site_target:
+            content, state.tasks = msgspec.json.encode(state.tasks), self._other_tasks
+            if not self.db.execute(self._positions.update().where(self._is_site).values(content=content)).rowcount:
+                self.db.execute(self._positions.insert().values(target=self._site_target, commits=0, content=content))
+        self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
 
     def change_state(self, change: Callable[[TargetState], T]) -> T:
         """Call a function in a transaction that holds the lock. Chunks that the state no longer names are deleted."""
@@ -157,7 +171,7 @@ class TargetStore:
                 results.append(change(state))
             for number in before - state.list_chunks():
                 self.db.execute(self._chunks.delete().where(self._select_chunk(number)))
-            self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
+            self._write_state(state)
             self.db.commit()
             if results:
                 return results[0]

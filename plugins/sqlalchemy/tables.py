@@ -8,6 +8,7 @@ SQL has no portable way to change the type of a column. So the sink saves the ro
 """
 
 import contextlib
+import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
@@ -16,8 +17,10 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Record, Retryable, Schema, types
+from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import BATCH_BYTES
 from collect_node.plugin.values import build_converter
+from plugins.site_tables import build_collation_error, build_missing_column_error, name_main_task, name_sites_owner
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
@@ -76,22 +79,49 @@ class DestinationTable:
         fields = tuple(made.get(field.name.lower(), field) for field in self.stored.fields)
         self.schema = Schema(tuple(self.own.columns) if self.own.saved else fields, self.stored.key)
         self._columns = {} if self.table is None else {column.name.lower(): column for column in self.table.columns}
+        self._own_rows: list[sa.ColumnElement[bool]] = []
+        """The conditions for the rows that the sink may count and delete."""
+        if context.site and self.table is not None:
+            if SITE not in self._columns or not is_text_column(self._columns[SITE]):
+                raise build_missing_column_error(name)
+            self._own_rows = [self._columns[SITE] == context.site]
 
     def count_rows(self, limit: int) -> int:
         if self.table is None:
             return 0
-        rows = sa.select(sa.literal_column("1").label("one")).select_from(self.table).limit(limit).subquery("counted")
+        own = self._own_rows
+        rows = (
+            sa.select(sa.literal_column("1").label("one"))
+            .select_from(self.table)
+            .where(*own)
+            .limit(limit)
+            .subquery("counted")
+        )
         return self._db.scalar(sa.select(sa.func.count()).select_from(rows)) or 0
 
     def is_foreign(self, task: str) -> bool:
-        return self.own.owner != task and self.count_rows(1) > 0
+        return not self._context.site and self.own.owner != task and self.count_rows(1) > 0
+
+    def admit_site(self, task: str) -> None:
+        """Claim the table for the sites of a task. Raises Permanent if this site must not write there."""
+        owner, is_taken = name_sites_owner(task), self.own.owner not in ("", name_main_task(task))
+        if self.table is not None:
+            sites = sa.select(self._columns[SITE]).limit(1)
+            if self._db.scalar(sites.where(*self._own_rows)) not in (None, self._context.site):
+                raise build_collation_error(self.name)
+            is_taken = is_taken or (self.own.owner != owner and self._db.execute(sites).first() is not None)
+        if (is_taken and self.own.owner != owner) or self.name.lower().startswith(INTERNAL_PREFIX):
+            problem = f"table {self.name!r} belongs to another task or has rows from elsewhere"
+            raise Permanent(f"{problem}, so sites cannot write there; choose another table", code="table-taken")
+        self.own.owner = owner
 
     @property
     def has_foreign_rules(self) -> bool:
         """Whether it has columns, indexes or constraints that the sink has not made."""
         if (table := self.table) is None:
             return False
-        has_index = any(not at.unique or [*at.columns] != [*table.primary_key] for at in table.indexes)
+        indexes = [at for at in table.indexes if str(at.name).lower() != _name_site_index(self.name)]
+        has_index = any(not at.unique or [*at.columns] != [*table.primary_key] for at in indexes)
         return bool(self.foreign or has_index or len(table.constraints) > 1 or not self.own.is_made)
 
     # ---- the definition
@@ -104,9 +134,9 @@ class DestinationTable:
         elif self.table is None:
             if not merge_fields((), fields):
                 return
-            own.step, own.is_made, own.owner = "create", True, ""
+            own.step, own.is_made, own.owner = "create", True, own.owner if self._context.site else ""
         else:
-            starts_over = starts_over and own.is_made and bool(fields)
+            starts_over = starts_over and own.is_made and bool(fields) and not self._context.site
             foreign = {name.lower() for name in self.foreign if not starts_over}
             added = [field for field in fields if field.name.lower() not in foreign]
             wanted = replace(own, columns=merge_fields(() if starts_over else own.columns, added))
@@ -173,6 +203,8 @@ class DestinationTable:
 
     def _create_table(self, name: str, own: TableState, *, is_trial: bool = False) -> None:
         table = define_table(self._db.dialect, self._store.schema, name, own)
+        if self._context.site and not own.key:
+            sa.Index(_name_site_index(name), table.c[SITE])
         for step in (table.drop, table.create, *[table.drop] * is_trial):
             with self._begin_ddl() as other:
                 step(other, checkfirst=True)
@@ -189,7 +221,7 @@ class DestinationTable:
 
     def delete_all(self) -> None:
         if self.table is not None:
-            self._db.execute(self.table.delete())
+            self._db.execute(self.table.delete().where(*self._own_rows))
 
     def write_chunks(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
         """Insert rows, or with a key upsert and delete them. Returns by how many rows the table has grown."""
@@ -259,7 +291,8 @@ class DestinationTable:
             try:
                 loaded[field.name.lower()] = [at if at is None or convert is None else convert(at) for at in values]
             except ValueError as error:
-                problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own} ({error})"
+                cause = "" if self._context.site else f" ({error})"  # it may quote a value of another site
+                problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own}{cause}"
                 remedy = f"name its type in the sink's `types`, and run `{self._context.refresh_command}`"
                 raise Permanent(f"{problem}; {remedy}", code="schema-changed") from None
         return loaded
@@ -288,6 +321,10 @@ class DestinationTable:
         if changed and others:
             self._db.execute(table.update().where(*where), changed)
         return [row for at, row in last.items() if row is not None and at not in stored], len(gone)
+
+
+def _name_site_index(table: str) -> str:
+    return f"collect_{hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()}"
 
 
 def is_refusal(error: sa.exc.DBAPIError) -> bool:

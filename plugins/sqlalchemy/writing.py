@@ -66,7 +66,7 @@ class Writer:
 
     def __init__(self, db: sa.Connection, context: PluginContext) -> None:
         self._context, self._options, self._system = context, context.options, columns.get_system(db.dialect)
-        self._store = TargetStore(db, self._options.schema, self._options.table)
+        self._store = TargetStore(db, self._options.schema, self._options.table, context.site)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
 
@@ -117,6 +117,9 @@ class Writer:
             raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
         evolution, foreign = self._get_evolution(name, step.load)
         own = _strip_change_fields(batch) if self._is_mirror else batch
+        if self._context.site:  # the declarations of one site must not bind the others
+            fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
+            own = replace(own, schema=replace(own.schema, fields=fields))
         try:
             values = evolution.convert_batch(own)
         except RecordsRefused as refused:  # the node recognises a record by its identity
@@ -142,9 +145,8 @@ class Writer:
             run = self._get_run(task)
             if load or (run.is_staged and self._shard.replaces):
                 self._require_ownership(table, self._shard.task)
-            starts_over = (
-                table.own.is_made and bool(load or self._starts_over) and not table.is_foreign(self._shard.task)
-            )
+            keeps_types = self._context.site or table.is_foreign(self._shard.task)
+            starts_over = table.own.is_made and bool(load or self._starts_over) and not keeps_types
             loaded = task.loads.get(name, ("", Staged()))
             staged = loaded[1] if load and loaded[0] == load else run.staged.get(name, Staged())
             foreign = set() if starts_over else table.foreign
@@ -228,8 +230,9 @@ class Writer:
         """
         tables = {name: self.open_table(state, name) for name in {write.table for write in writes}}
         hidden = {write.table for write in writes if run.is_staged or write.step.load}
+        site = self._context.site
         unchecked = {name for name in hidden if not tables[name].has_foreign_rules or tables[name].own.step}
-        unchecked |= {name for name in hidden if self._starts_over and tables[name].own.is_made}
+        unchecked |= {name for name in hidden if self._starts_over and tables[name].own.is_made and not site}
         if unchecked == tables.keys():
             return
         kept, errors, trial = list[_Write](), list[RecordError](), self._store.db.begin_nested()
@@ -256,7 +259,7 @@ class Writer:
         shard = run.shards.setdefault(self._shard.shard, StoredShard())
         if not is_same_position(shard.position, expected):
             raise PositionMoved(shard.position)
-        tables = {} if run.is_staged else self._prepare_tables(state, writes)
+        tables = {} if run.is_staged and not self._context.site else self._prepare_tables(state, writes)
         if searches or run.is_staged or any(write.step.load for write in writes):
             self._refuse_records(state, writes, run)
         for write in writes:
@@ -284,10 +287,15 @@ class Writer:
             task.min_rows = {}
 
     def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
-        """Do all DDL before any row is written, because each change ends the transaction."""
-        visible = [write for write in writes if write.step.action == "swap" or not write.step.load]
+        """Do all DDL before any row is written, because each change ends the transaction.
+
+        A site also prepares the table for its hidden rows, so that all sites agree on the types.
+        """
+        visible = [at for at in writes if at.step.action == "swap" or not at.step.load or self._context.site]
         tables = {name: self.open_table(state, name) for name in {write.table for write in visible}}
         for name, table in tables.items():
+            if self._context.site:
+                table.admit_site(self._shard.task)
             own = [write for write in visible if write.table == name]
             fields, key = list[Field](), next((write.key for write in own if write.key), ())
             if swap := next((write for write in own if write.step.action == "swap"), None):
@@ -321,7 +329,8 @@ class Writer:
             self._require_ownership(table, task)
             table.delete_all()
             min_rows.pop(table.name, None)
-        table.own.owner = "" if table.is_foreign(task) else task
+        if not self._context.site:
+            table.own.owner = "" if table.is_foreign(task) else task
         if table.table is not None:
             min_rows[table.name] = max(0, min_rows.get(table.name, 0) + table.write_chunks(chunks or (), key))
 
@@ -353,6 +362,8 @@ class Writer:
         emptied = {at.name for at, _ in tables if publication is Publication.REPLACE}
         emptied -= {at.name for at, _ in tables if is_keyed and not replaces and at.is_foreign(run.task)}
         for table, staged in tables:
+            if self._context.site:
+                table.admit_site(run.task)
             if table.name in emptied:
                 self._require_ownership(table, run.task)
             starts_over = table.name in emptied and _is_new_generation(task, run.generation)
