@@ -1,5 +1,6 @@
 """Singer taps and targets (the Singer specification, version 0.3)."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Annotated, Any, Literal
@@ -207,6 +208,9 @@ class TargetSink(ProgramSink[TargetOptions]):
 
     async def write(self, batch: Batch) -> None:
         stream = self.options.stream or batch.stream or "records"
+        if self.context.site and not (self.options.stream or re.fullmatch(r"\w[\w .$-]*", stream)):
+            reason = f"a target may take the stream name {stream!r} for a path or for SQL"
+            raise Permanent(f"{reason}; set the sink's option stream", code="options")
         for record in batch.records:
             if missing := [name for name in self.shard.key if record.get(name) is None]:
                 raise RecordError(record, f"no value in the key field {missing[0]!r}", code="key")

@@ -19,6 +19,7 @@ from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
+from plugins.owners import name_owner
 
 PART_PLACEHOLDER = b"{part}"
 
@@ -82,11 +83,13 @@ class ProgramSink(AppendSink[OptionsT]):
                 pass
 
     def _lock_target(self) -> contextlib.AbstractAsyncContextManager[object]:
-        """Let the shards of a run take turns: two programs that append to one file would damage it."""
-        locks, options = self.context.locks, self.options
-        if locks is None or self.shard.shard == "0" or not options.appends:
+        """Let shards and sites take turns: two programs that append to one file would damage it."""
+        locks, options, site = self.context.locks, self.options, self.context.site
+        if locks is None or (self.shard.shard == "0" and not site) or not options.appends:
             return contextlib.nullcontext()
-        return locks.hold(f"{options.program}.{self.shard.task}", wait=options.timeout)
+        return locks.hold(
+            f"{options.program}.{name_owner(self.shard.task, site).partition(' ')[0]}", wait=options.timeout
+        )
 
     async def shutdown(self) -> None:
         if self._file is not None:

@@ -4,6 +4,7 @@ Where several types share a column type, such as text and binary, the comment of
 """
 # ruff: noqa: S608 -- names and texts are quoted
 
+import contextlib
 import re
 from collections.abc import Iterable
 
@@ -32,6 +33,7 @@ class Table(msgspec.Struct, kw_only=True):
         rows: How many it stores; None for a view.
         is_made: The sink has created it.
         sorted_by: Its sorting key as SQL. `schema.key` has the columns in it.
+        partitioned_by: Its partition key as SQL.
         native: Column -> its type as SQL.
         computed: The columns that take no values.
         feeds: The materialized views that an insert into it would fill.
@@ -43,6 +45,7 @@ class Table(msgspec.Struct, kw_only=True):
     rows: int | None
     is_made: bool
     sorted_by: str
+    partitioned_by: str = ""
     schema: Schema = Schema()
     native: dict[str, str] = {}
     computed: set[str] = set()
@@ -52,10 +55,20 @@ class Table(msgspec.Struct, kw_only=True):
 async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Table]:
     """Describe those of the tables that exist."""
     among = f"IN ({', '.join(map(quote_text, ['', *names]))}) AND database = currentDatabase()"
-    listed = "SELECT name, engine, total_rows, comment, sorting_key, dependencies_table FROM system.tables"
+    listed = (
+        "SELECT name, engine, total_rows, comment, sorting_key, partition_key, dependencies_table FROM system.tables"
+    )
     tables = {
-        name: Table(name=name, engine=engine, rows=_to_count(rows), is_made=comment == MARK, sorted_by=order, feeds=fed)
-        for name, engine, rows, comment, order, fed in await db.fetch_rows(f"{listed} WHERE name {among}")
+        name: Table(
+            name=name,
+            engine=engine,
+            rows=_to_count(rows),
+            is_made=comment == MARK,
+            sorted_by=order,
+            partitioned_by=parts,
+            feeds=fed,
+        )
+        for name, engine, rows, comment, order, parts, fed in await db.fetch_rows(f"{listed} WHERE name {among}")
     }
     selected = "table, name, type, comment, is_in_sorting_key, default_kind"
     columns = f"SELECT {selected} FROM system.columns WHERE table {among} ORDER BY position"
@@ -124,6 +137,21 @@ def choose_field(field: Field) -> Field:
     return Field(field.name, chosen, field.nullable)
 
 
+def choose_shared_field(field: Field) -> Field:
+    """Return the column for a field of a site. Its type never changes, so it leaves room for those of other sites."""
+    chosen = choose_field(field).type
+    if chosen.kind in types.INTEGER_RANGES and chosen.kind != "uint64":
+        chosen = types.INT64
+    elif chosen.precision:
+        chosen = replace(chosen, precision=max(chosen.precision, 38))
+    elif chosen.kind in ("datetime", "timestamp") and chosen.unit != "ns":
+        chosen = Type(chosen.kind)
+    with contextlib.suppress(ValueError):  # all sites must be able to read the comment of the column
+        if chosen == types.NULL or parse_type(str(chosen)) == chosen:
+            return Field(field.name, chosen, field.nullable)
+    raise Permanent(f"the field {field.name!r} has an unknown type", code="column")
+
+
 def format_type(own: Type) -> str:
     """Return the column type for a type that `choose_field` has returned."""
     if own.kind in ("datetime", "timestamp"):
@@ -133,7 +161,7 @@ def format_type(own: Type) -> str:
 
 def format_column(field: Field) -> str:
     native = format_type(field.type)
-    comment = "" if parse_native_type(native) == field.type else f" COMMENT '{MARK}: {field.type}'"
+    comment = "" if parse_native_type(native) == field.type else f" COMMENT {quote_text(f'{MARK}: {field.type}')}"
     return f"{quote_name(field.name)} {f'Nullable({native})' if field.nullable else native}{comment}"
 
 

@@ -69,7 +69,7 @@ class Connection:
         self._network, self._settings, self._url = context.network, settings, urlsplit(self._options.url)
         self._client: Any = None
         self._pool: Any = None
-        self.database = unquote(self._url.path.strip("/"))
+        self.database, self.site = unquote(self._url.path.strip("/")), context.site
 
     async def execute(self, statement: str, **settings: Any) -> bytes:
         """Run a statement. Statements with the same `query_id` run one after the other, whoever sends them."""

@@ -80,7 +80,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
 
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = frozenset({"password", "timeout"})
-    typed = stages_runs = mirrors_changes = True
+    typed = stages_runs = mirrors_changes = separates_sites = True
 
     @staticmethod
     def choose_column(options: ClickHouseSinkOptions, field: Field) -> Field:
@@ -179,7 +179,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
         await (await self._get_stager(self._plan_write(batch, ChangeStep()))).convert_batch(batch)
 
     def _name_table(self, stream: str) -> str:
-        return self.options.table.replace(PLACEHOLDER, stream)
+        name = self.options.table.replace(PLACEHOLDER, stream)
+        if self.context.site and (name.startswith(INTERNAL_PREFIX) or not name.isprintable()):
+            raise Permanent(f"{name!r} is not a valid name for a table; leave this stream out", code="options")
+        return name
 
     def _plan_write(self, batch: Batch, step: ChangeStep) -> StagedWrite:
         context, name = self._shard, self._name_table(batch.stream)
@@ -196,11 +199,15 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
             starts_over=starts_over,
             is_load=bool(step.load),
             version_field=context.version_field,
+            visible=self._name_table(batch.stream),
         )
 
     async def _claim_mirror(self, name: str, load: StagedWrite) -> None:
         visible = StagedWrite(name, load.layout, load.key, replaces=True, starts_over=True)
-        await self._preparer.claim_table(visible, await find_storage(self._db, name))
+        stored = await find_storage(self._db, name)
+        if self.context.site and stored is not None:  # an action has no key; the swap compares that of the load
+            visible.layout, visible.key = stored.name.removesuffix(name), stored.schema.key
+        await self._preparer.claim_table(visible, stored)
 
     async def _get_stager(self, write: StagedWrite) -> TableStager:
         if write.name not in self._stagers:
@@ -211,6 +218,10 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
                 self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
             stager = self._stagers[write.name] = TableStager(self._preparer, write, is_mirror=self._is_mirror)
             is_kept = stored is not None and not (write.starts_over and (stored.is_made or write.layout))
+            if self.context.site and (
+                shared := await find_storage(self._db, write.visible) if write.is_load else stored
+            ):
+                stored, is_kept = shared, True
             stager.adopt_columns(stored if is_kept else None, self._run.columns)
         return self._stagers[write.name]
 
@@ -276,7 +287,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
                 remedy = f"to load it again, run `{self.context.refresh_command}`"
                 raise Permanent(f"the rows that were loaded for {name!r} are gone; {remedy}", code="sink-behind")
             await self._claim_mirror(name, write)
-            state.transfers.append(Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True))
+            transfer = Transfer(loaded.name, name, loaded.name.removesuffix(write.name), replaces=True)
+            if self.context.site:
+                visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
+                prepared = await self._preparer.prepare_partition(visible, [loaded], state)
+                assert prepared is not None
+                transfer, state.garbage = prepared[0], [*state.garbage, loaded.name]
+            state.transfers.append(transfer)
             state.min_rows[name] = state.min_rows.pop(write.name, 0)
             state.loads.pop(name, None)
             state.alterations += 1

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema, times, types
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.evolution import SchemaEvolution
-from plugins.clickhouse.columns import Table, choose_field, format_column, format_type, unwrap_type
+from plugins.clickhouse.columns import Table, choose_field, choose_shared_field, format_column, format_type, unwrap_type
 from plugins.clickhouse.connection import INTERNAL_PREFIX
 from plugins.clickhouse.state import DELETED, DURABLE, VERSION, VERSIONS
 from plugins.clickhouse.tables import StagedWrite, TablePreparer
@@ -49,12 +49,12 @@ class TableStager:
     def adopt_columns(self, stored: Table | None, staged: list[Field]) -> None:
         """Start from the columns of the destination, and those that other shards have staged."""
         context, key = self._preparer.context, self.write.key if self.write.layout else ()
-        self._fixed = stored if stored and not stored.is_made else None
+        self._fixed = stored if stored and (context.site or not stored.is_made) else None
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
         self._evolution = SchemaEvolution(
             context,
             Schema(tuple(replace(at, nullable=True) if at.name in key else at for at in known.values())),
-            choose_field=choose_field,
+            choose_field=choose_shared_field if context.site else choose_field,
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
         )

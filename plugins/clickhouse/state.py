@@ -56,6 +56,7 @@ class Transfer(msgspec.Struct, omit_defaults=True):
     """Adds the rows of the table `prepared` to the table `layout + name`, or `replaces` them.
 
     `added`: the columns to add first. `is_load`: the table is a hidden one of a mirror, and has no view.
+    `site`: the table is shared, and only this partition is replaced. `empties`: it is replaced by no rows.
     """
 
     prepared: str
@@ -64,6 +65,8 @@ class Transfer(msgspec.Struct, omit_defaults=True):
     replaces: bool = False
     added: list[Field] = []
     is_load: bool = False
+    site: str = ""
+    empties: bool = False
 
 
 class State(msgspec.Struct, omit_defaults=True):
@@ -181,15 +184,19 @@ class StateStore:
                 await self._db.execute(statement, query_id=transfer.prepared)
         except CollectError:
             tables = await describe_tables(self._db, [transfer.prepared, target])
-            if transfer.prepared in tables and (transfer.replaces or target in tables):
+            if transfer.site and len(tables) == 2 and tables[target].native.keys() - tables[transfer.prepared].native:
+                await self._finish_transfer(transfer)  # another site has just added a column
+            elif transfer.prepared in tables and ((transfer.replaces and not transfer.site) or target in tables):
                 raise  # otherwise another writer has finished it, or `min_rows` will reveal the dropped table
         await self.drop_table(transfer.prepared, query_id=transfer.prepared)
 
     async def _list_statements(self, transfer: Transfer) -> list[str]:
         prepared, target = quote_name(transfer.prepared), quote_name(transfer.layout + transfer.name)
+        if transfer.site:
+            return await self._list_site_statements(transfer)
         has_view = transfer.layout and not transfer.is_load
         view = (
-            [_build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
+            [build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
         )
         if transfer.replaces:
             others = [quote_name(at + transfer.name) for at in (VERSIONS, COUNTS) if at != transfer.layout]
@@ -202,8 +209,25 @@ class StateStore:
             *(f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(at)} TO TABLE {target}" for (at,) in partitions),
         ]
 
+    async def _list_site_statements(self, transfer: Transfer) -> list[str]:
+        """Both tables must have the same columns. Each statement names the prepared table, to stop a frozen writer."""
+        name, site = transfer.layout + transfer.name, quote_text(transfer.site)
+        prepared, target = transfer.prepared, quote_name(name)
+        tables = await describe_tables(self._db, [prepared, name])
+        lacking = (
+            [at for at in tables[name].native.items() if at[0] not in tables[prepared].native]
+            if len(tables) == 2
+            else []
+        )
+        added = [f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(at)} {native}" for at, native in lacking]
+        if transfer.empties:
+            return [*added, f"ALTER TABLE {target} MOVE PARTITION {site} TO TABLE {prepared}"]
+        if transfer.replaces:
+            return [*added, f"ALTER TABLE {target} REPLACE PARTITION {site} FROM {prepared}"]
+        return [*added, f"ALTER TABLE {prepared} MOVE PARTITION {site} TO TABLE {target}"]
 
-def _build_view(name: str, layout: str) -> str:
+
+def build_view(name: str, layout: str) -> str:
     rows = f"SELECT * EXCEPT ({VERSION}, {DELETED})"
     if layout == VERSIONS:
         rows = f"{rows} FROM {quote_name(layout + name)} FINAL"

@@ -2,6 +2,8 @@
 
 A new column is added to the destination. A wider type is not, because a writer that was frozen could later narrow it
 again. The stored rows are copied into the prepared table instead, which then replaces the destination.
+
+A table that sites share is partitioned by `_site`. It is never replaced, so its columns keep their types.
 """
 # ruff: noqa: S608 -- names are quoted
 
@@ -11,17 +13,31 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
+from collect_node.plugin.context import SITE
 from plugins.clickhouse.columns import (
     MARK,
     Table,
+    choose_shared_field,
     describe_tables,
     format_column,
     format_type,
     merge_fields,
     require_nanosecond_range,
 )
-from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name
-from plugins.clickhouse.state import COUNTS, DELETED, DURABLE, LAYOUTS, VERSION, VERSIONS, State, StateStore, Transfer
+from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
+from plugins.clickhouse.state import (
+    COUNTS,
+    DELETED,
+    DURABLE,
+    LAYOUTS,
+    VERSION,
+    VERSIONS,
+    State,
+    StateStore,
+    Transfer,
+    build_view,
+)
+from plugins.owners import name_owner
 
 
 @dataclasses.dataclass
@@ -34,6 +50,7 @@ class StagedWrite:
         staged: As in `Shard`.
         replaces: The stored rows are discarded. With `starts_over`, so are the columns, if the sink has made them.
         continues: The rows are incomplete without the stored ones.
+        visible: For a load: the table that it will replace.
         version_field: Keep a stored row whose value in this column is higher.
 
     """
@@ -47,11 +64,18 @@ class StagedWrite:
     is_load: bool = False
     continues: bool = False
     version_field: str = ""
+    visible: str = ""
 
 
 async def find_storage(db: Connection, name: str) -> Table | None:
-    """Describe the table that stores the rows: the one behind the sink's view, or else the one with this name."""
+    """Describe the table that stores the rows: the one behind the sink's view, or else the one with this name.
+
+    If sites share it, `rows` counts those of this site.
+    """
     tables = await describe_tables(db, [layout + name for layout in LAYOUTS])
+    for table in tables.values():
+        if db.site and table.partitioned_by == SITE:
+            table.rows = await db.count_rows(f"{quote_name(table.name)} WHERE {SITE} = {quote_text(db.site)}")
     visible = tables.get(name)
     if not (visible.engine == "View" and visible.is_made if visible else name.startswith(INTERNAL_PREFIX)):
         return visible
@@ -72,6 +96,16 @@ def count_lasting_rows(table: Table) -> int:
     return (table.rows or 0) if table.is_made and table.engine == "MergeTree" else min(table.rows or 0, 1)
 
 
+def _require_types(stored: Table, fields: Sequence[Field]) -> None:
+    """Raise Permanent if another site has added a column whose type cannot hold the staged values."""
+    columns = stored.schema.index_fields()
+    for field in fields:
+        if types.widen_type(column := columns[field.name].type, field.type) != column:
+            reason = f"the field {field.name!r} is {field.type}, but another site has created its column as {column}"
+            remedy = "change the column, or name a type in the sink's `types` and load the table again"
+            raise Permanent(f"{reason}; {remedy}", code="schema-changed")
+
+
 @dataclasses.dataclass
 class TablePreparer:
     """Prepares the tables of one task."""
@@ -82,6 +116,9 @@ class TablePreparer:
 
     async def claim_table(self, write: StagedWrite, stored: Table | None) -> None:
         """Make the task the owner of a table without rows. Raises Permanent if it must not write to the table."""
+        if self.context.site and not write.is_load:
+            await self._claim_for_sites(write, stored)
+            return
         if stored is not None and not write.starts_over:
             self._check_structure(write, stored)
         owners = StateStore(self.db, "", write.name)
@@ -94,6 +131,16 @@ class TablePreparer:
                 raise Permanent(f"table {write.name!r} {reason}; choose another table, or drop it", code="table-taken")
             else:
                 return
+
+    async def _claim_for_sites(self, write: StagedWrite, stored: Table | None) -> None:
+        owners, sites = StateStore(self.db, "", write.name), name_owner(self.store.task, self.context.site)
+        while (owner := await owners.read_state()).identity != sites and stored is None:
+            await owners.commit_state(replace(owner, identity=sites))
+        if stored is not None and (owner.identity != sites or stored.partitioned_by != SITE):
+            reason = f"table {stored.name!r} was not created by the sites of this task"
+            raise Permanent(f"{reason}; choose another table, or drop it", code="table-taken")
+        if stored is not None:
+            self._check_structure(write, stored)
 
     def _check_structure(self, write: StagedWrite, stored: Table) -> None:
         if not stored.engine.endswith("MergeTree"):
@@ -112,6 +159,8 @@ class TablePreparer:
         if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
             raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
         await self.claim_table(write, stored)
+        if self.context.site and not write.is_load:
+            return await self.prepare_partition(write, [*staged.values()], state)
         if stored is not None and write.starts_over and staged and (stored.is_made or write.layout):
             stored = None
         old = stored.schema.index_fields() if stored else {}
@@ -138,6 +187,52 @@ class TablePreparer:
         kept = 0 if replaces or stored is None else min(state.min_rows.get(write.name, 0), stored.rows or 0)
         return transfer, count_lasting_rows(replace(prepared, rows=(prepared.rows or 0) + kept))
 
+    async def prepare_partition(
+        self, write: StagedWrite, sources: list[Table], state: State
+    ) -> tuple[Transfer, int] | None:
+        """Like `prepare_transfer`, for a shared table. `sources`: the tables of `write.staged`, or a finished load."""
+        if (stored := await self._extend_shared_table(write, sources)) is None:
+            return None
+        fields, site = [*stored.schema.fields], self.context.site
+        transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, site=site)
+        await self._copy_structure(transfer.prepared, stored, [], [])
+        for name in write.staged:
+            staged = next((table for table in sources if table.name == name), None)
+            await self._copy_staged_rows(write, staged, transfer, fields, state.number + 1)
+        for loaded in () if write.staged else sources:
+            await self._copy_rows(loaded, transfer, fields, VERSION, "1")
+        rows = await self.db.count_rows(transfer.prepared)
+        transfer.empties = write.replaces and not rows
+        kept = 0 if write.replaces else min(state.min_rows.get(write.name, 0), stored.rows or 0)
+        return transfer, count_lasting_rows(replace(stored, rows=rows + kept))
+
+    async def _extend_shared_table(self, write: StagedWrite, sources: list[Table]) -> Table | None:
+        """Create the table and its view, and add the columns of the sources. Other sites may be doing the same."""
+        needed = [field for table in sources for field in table.schema.fields]
+        required = (SITE, *write.key) if write.layout else (SITE,)
+        columns = {at.name: choose_shared_field(replace(at, nullable=at.name not in required)) for at in needed}
+        name, turn = write.layout + write.name, f"{self.db.database} {write.name} columns"
+        while (stored := await find_storage(self.db, write.name)) or columns:
+            await self.claim_table(write, stored)
+            if stored is None:
+                await self._create_table(
+                    Transfer(quote_name(name), "", write.layout, site=self.context.site), [*columns.values()], write.key
+                )
+            elif added := [replace(at, nullable=True) for at in columns.values() if at.name not in stored.native]:
+                additions = ", ".join(f"ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in added)
+                await self.db.execute(f"ALTER TABLE {quote_name(name)} {additions}", query_id=turn)
+            elif not write.layout or await self._has_current_view(write.name, stored):
+                _require_types(stored, needed)
+                return stored
+            if write.layout:
+                await self.claim_table(write, (await describe_tables(self.db, [name])).get(name))
+                await self.db.execute(build_view(write.name, write.layout), query_id=turn)
+        return None
+
+    async def _has_current_view(self, name: str, stored: Table) -> bool:
+        view = (await describe_tables(self.db, [name])).get(name)
+        return view is not None and view.native.keys() >= stored.native.keys() - stored.computed
+
     def _choose_columns(self, write: StagedWrite, stored: Table | None, staged: list[Table]) -> list[Field]:
         fields = [*stored.schema.fields] if stored else []
         for table in staged:
@@ -160,9 +255,10 @@ class TablePreparer:
         ]
         engine = f"ReplacingMergeTree({VERSION}, {DELETED})" if transfer.layout == VERSIONS else "MergeTree"
         order = [quote_name(name) for name in key if any(field.name == name for field in fields)]
+        shared, partition = ("IF NOT EXISTS", f"PARTITION BY {SITE}") if transfer.site else ("", "")
         await self.db.execute(
-            f"CREATE TABLE {transfer.prepared} ({', '.join(columns)}) ENGINE = {engine} ORDER BY ({', '.join(order)}) "
-            f"SETTINGS allow_nullable_key = 1, {DURABLE} COMMENT '{MARK}'"
+            f"CREATE TABLE {shared} {transfer.prepared} ({', '.join(columns)}) ENGINE = {engine} {partition} "
+            f"ORDER BY ({', '.join(order)}) SETTINGS allow_nullable_key = 1, {DURABLE} COMMENT '{MARK}'"
         )
 
     async def _copy_structure(self, name: str, stored: Table, added: list[Field], changed: list[Field]) -> None:

@@ -30,7 +30,8 @@ Item = TypeVar("Item")
 def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: PendingCommit) -> Schema:
     """Return the columns that a table has after a commit. Raises Permanent if they cannot hold all rows."""
     staged = pending.staged
-    stored = Schema() if snapshot is None or (pending.replaces and staged.columns) else snapshot.schema
+    starts_afresh = pending.replaces and staged.columns and not table.context.site
+    stored = Schema() if snapshot is None or starts_afresh else snapshot.schema
     if stored.fields and snapshot and staged.columns and [*snapshot.partition] != [*staged.partition]:
         raise Permanent(
             f"the table is partitioned by {[*snapshot.partition]}, not by {[*staged.partition]}; remove `partition`, "
@@ -49,6 +50,9 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
             raise build_case_error(field.name)
         if (old := known.get(field.name)) and old.type == field.type:
             fields[field.name.lower()] = old
+        elif old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
+            reason = f"the field {field.name!r} needs the type {field.type}, but other sites store {old.type}"
+            raise Permanent(f"{reason}; convert it with the transform `fields`", code="schema-changed")
         elif table.choose_type(field.type) != field.type:
             raise build_conflict_error(field.name, f"it would need the type {field.type}")
         elif field.type != types.NULL:  # such a column appears with its first value
@@ -96,13 +100,14 @@ class TableEdit:
         self._stored = {file.name: file for file in (snapshot.files if snapshot else ())}
         self._files = dict(self._stored)
         self._partition = snapshot.partition if snapshot else ()
+        self._widened: list[DataFile] = []
         self.written: list[str] = []
 
     def build_commit(self, marker: int | None = None, *, is_compaction: bool = False) -> TableCommit:
         return TableCommit(
             schema=self._schema,
             partition=self._partition,
-            added=[file for name, file in self._files.items() if name not in self._stored],
+            added=[file for name, file in self._files.items() if name not in self._stored] + self._widened,
             removed=[file for name, file in self._stored.items() if name not in self._files],
             marker=marker,
             is_compaction=is_compaction,
@@ -136,6 +141,7 @@ class TableEdit:
         if old != self._schema.fields[: len(old)]:
             for file in list(self._files.values()):
                 self._replace_files([file], self._read_rows(file))
+            self._widen_other_files()
         while files:
             end = next((at for at, file in enumerate(files) if file.kind == "truncation"), len(files))
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
@@ -144,6 +150,18 @@ class TableEdit:
             if end < len(files):
                 self._truncate_table()
             files = files[end + 1 :]
+
+    def _widen_other_files(self) -> None:
+        """Give the files of the other sites the new types. They stay out of `_files`, so nothing else touches them."""
+        own, self._files = self._files, {}
+        for file in self._snapshot.other_files if self._snapshot else ():
+            self._stored[file.name] = file
+            try:
+                self._replace_files([file], self._read_rows(file))
+            except Permanent as error:  # its text may have a value
+                reason = "a column needs a wider type, but the rows of another site cannot be converted"
+                raise Permanent(f"{reason}; convert the field with the transform `fields`", code=error.code) from None
+        self._widened, self._files = [*self._files.values()], own
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
         file, schema = describe_file(self._table.store, staged.name, staged.partition)

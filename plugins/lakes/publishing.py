@@ -16,13 +16,17 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary
+from collect_node.plugin.context import SITE
 from plugins.files.formats.parquet_columns import unify_columns
+from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes.merging import TableEdit, choose_schema
-from plugins.lakes.state import PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
+from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, OnDelete, Snapshot, TableCommit
 from plugins.runs import Publication, decide_publication, rank_run
 
-MAX_COMMIT_ATTEMPTS = 10
+MAX_COMMIT_ATTEMPTS = MAX_SITE_ATTEMPTS = 10
+SITES_FILE = f"{STATE_FOLDER}/sites"
+"""Names the task whose sites share the table."""
 EXPIRY_INTERVAL = 3600
 """The most seconds between two searches for expired snapshots, while a task commits."""
 TRUNCATION = StagedRows(files=[StagedFile("", "truncation")])
@@ -37,15 +41,47 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
 
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
-    if (snapshot := table.load()) and snapshot.obstacle:
+    snapshot = table.load_own()
+    if table.context.site:
+        _claim_for_sites(table, snapshot)
+    if snapshot and snapshot.obstacle:
         reason = f"the table cannot be written, because {snapshot.obstacle}"
         raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="sink-unwritable")
     return snapshot
 
 
+def _claim_for_sites(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
+    """Reserve a new table for the sites of a task. Raises Permanent if it is somebody else's."""
+    store, owner = table.store, table.owner.encode()
+    if snapshot is None and not (store.has_file(SITES_FILE) or store.has_file(OWNER_FILE)):
+        store.make_folder(STATE_FOLDER)
+        store.create_exclusive(SITES_FILE, owner)
+    if store.read_file(SITES_FILE) != owner or (snapshot and SITE not in snapshot.partition):
+        reason = f"it is not a table that the sites of this task have created, partitioned by {SITE}"
+        raise Permanent(f"{table.options.path}: {reason}; choose a new table", code="table-taken")
+
+
+def _commit_for_site(table: LakeTable[Any], snapshot: Snapshot | None, change: TableCommit) -> bool:
+    """Commit after the other sites that were faster. The change stays valid while they only change their own rows."""
+    base = snapshot
+    for attempt in range(MAX_SITE_ATTEMPTS):
+        if table.commit(base, change):
+            return True
+        if snapshot is None or snapshot.schema.fields != change.schema.fields[: len(snapshot.schema.fields)]:
+            return False  # a wider type needs all files
+        time.sleep(random.uniform(0, 0.05 * attempt))
+        if (base := load_writable(table)) is None or _describe_own(base) != _describe_own(snapshot):
+            return False
+    return False
+
+
+def _describe_own(snapshot: Snapshot) -> object:
+    return snapshot.marker, snapshot.schema, [*snapshot.partition], {file.name for file in snapshot.files}
+
+
 def commit_edit(table: LakeTable[Any], snapshot: Snapshot | None, edit: TableEdit, change: TableCommit) -> bool:
     """Commit, and remove the files of the edit that the table does not get. After an error, it may have got them."""
-    is_done = table.commit(snapshot, change)
+    is_done = _commit_for_site(table, snapshot, change) if table.context.site else table.commit(snapshot, change)
     table.store.remove_files({*edit.written} - {file.name for file in change.added if is_done})
     return is_done
 
@@ -64,7 +100,7 @@ class TablePublisher:
             deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
             if record is None or deletes or not commit.continues:
                 snapshot = load_writable(table)
-                is_empty = not (snapshot and snapshot.rows)
+                is_empty = bool(table.context.site) or not (snapshot and snapshot.rows)  # a site sees no foreign rows
                 record = replace(record, is_owned=record.is_owned or is_empty) if record else None
                 record = record or TableRecord(is_owned=is_empty)
                 if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):

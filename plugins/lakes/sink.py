@@ -29,6 +29,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
+from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from plugins.files.formats.parquet_columns import parse_columns
@@ -38,6 +39,7 @@ from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
 from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
+from plugins.owners import name_owner
 from plugins.positions import is_same_position
 from plugins.runs import rank_run
 
@@ -56,7 +58,7 @@ class LakeSink(Sink[OptionsT]):
 
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
-    typed = mirrors_changes = routes_changes = True
+    typed = mirrors_changes = routes_changes = separates_sites = True
     operational_options = frozenset({"compact_files", "retention_days"})
 
     def __init__(self) -> None:
@@ -99,7 +101,8 @@ class LakeSink(Sink[OptionsT]):
     async def _open_table(self, name: str) -> LakeTable[Any]:
         if name not in self._tables:
             context = (await self._create_sink(name)).context if name and self._create_sink else self.context
-            self._tables[name] = await self.table_class.open(context, name_writer(self._task))
+            table = await self.table_class.open(context, name_writer(self._task))
+            table.owner, self._tables[name] = name_owner(self._task, context.site), table
         return self._tables[name]
 
     async def _open_task(self, task: str) -> "TablePublisher":
@@ -162,8 +165,10 @@ class LakeSink(Sink[OptionsT]):
         load = load if self._is_mirror else ""
         if (name, load) not in self._buffers:
             snapshot = await self._run(load_writable, table := await self._open_table(name))
-            stored = snapshot.schema if snapshot and not (load or self._starts_afresh(name)) else Schema()
+            keeps_columns = self.context.site or not (load or self._starts_afresh(name))
+            stored = snapshot.schema if snapshot and keeps_columns else Schema()
             partition = self._choose_partition(batch, snapshot, is_new=not stored.fields)
+            partition = [*dict.fromkeys([SITE, *partition])] if self.context.site else partition
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known, partition = stored.index_fields(), staged.partition
                 fields = parse_columns(staged.columns).schema.fields
@@ -327,6 +332,11 @@ class LakeSink(Sink[OptionsT]):
         return SinkHistory(identity=state.identity, generation=generation, run=run)
 
     async def write_identity(self, task: str, identity: str) -> None:
+        from plugins.lakes.publishing import load_writable
+
+        if self.context.site:  # leave nothing in the folder of a foreign table
+            await self._open_task(task)
+            await self._run(load_writable, await self._open_table(""))
         await self._update_state(task, lambda state: replace(state, identity=identity))
 
     async def read_content(self, task: str) -> SinkContent:
@@ -354,7 +364,7 @@ class LakeSink(Sink[OptionsT]):
 
         state = await self._read_state(task)
         for name, record in state.tables.items():
-            snapshot = await self._run((await self._open_table(name)).load)
+            snapshot = await self._run((await self._open_table(name)).load_own)
             if name in state.pending or not (loss := describe_loss(snapshot, record, min_rows=record.rows)):
                 continue
             if accept:

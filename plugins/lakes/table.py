@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
+from collect_node.plugin.context import SITE
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -153,6 +154,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         required_parts: The paths to values inside columns that must not be null. A path begins with the column, and
             has the name for a field of a struct, None for all items of a list or a map, and 1 for a value of a map.
         handle: For the format's own use.
+        other_files: Set by `load_own` for a site: the files of the other sites, which `files` then lacks.
 
     """
 
@@ -164,6 +166,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     obstacle: str = ""
     required_parts: Sequence[PartPath] = ()
     handle: Any = None
+    other_files: Sequence[DataFile] = ()
 
     @property
     def rows(self) -> int:
@@ -204,11 +207,13 @@ class LakeTable(ABC, Generic[OptionsT]):
         options: Those of the plugin, with the name of the stream in place of `{stream}`.
         store: The folder `path`.
         writer: Names the task that writes, in letters, digits and `-`. Empty for a source.
+        owner: For a site: names all sites of the task.
 
     """
 
     metadata_folder: ClassVar[str]
     partitions_empty_text: ClassVar[bool] = True
+    owner = ""
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
         self.context, self.store, self.writer = context, store, writer
@@ -250,6 +255,14 @@ class LakeTable(ABC, Generic[OptionsT]):
     @abstractmethod
     def load(self, version: int | None = None) -> Snapshot | None:
         """Read the current snapshot, or an earlier one. Returns None if the table does not exist."""
+
+    def load_own(self) -> Snapshot | None:
+        """Read the current snapshot. A table that sites share is partitioned by `_site`, so each has its own files."""
+        if (snapshot := self.load()) is None or not (site := self.context.site):
+            return snapshot
+        own = [file for file in snapshot.files if file.partition.get(SITE) == site]
+        others = [file for file in snapshot.files if file.partition.get(SITE) != site]
+        return msgspec.structs.replace(snapshot, files=own, other_files=others)
 
     @abstractmethod
     def commit(self, base: Snapshot | None, change: TableCommit) -> bool:

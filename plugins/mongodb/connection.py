@@ -301,3 +301,9 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
         case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:
             return Retryable(f"{options.collection or server}: {text}", code="server")
     return Permanent(f"{options.collection or server}: {text}", code="refused")
+
+
+async def has_transactions(database: Database) -> bool:
+    """Check for a replica set or a sharded cluster."""
+    hello = await database.client.admin.command("hello")
+    return "setName" in hello or hello.get("msg") == "isdbgrid"

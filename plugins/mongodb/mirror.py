@@ -21,14 +21,16 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
+from collect_node.plugin.context import SITE
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.mongodb.verify import TASKS, has_other_writer
+from plugins.mongodb.verify import has_other_writer
 from plugins.runs import rank_run
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
-STREAM_PLACEHOLDER, DELETED_AT, SOURCE_ID, KEY_INDEX = "{stream}", "_deleted_at", "_source_id", "collect_key"
+STREAM_PLACEHOLDER, DELETED_AT, KEY_INDEX = "{stream}", "_deleted_at", "collect_key"
 TRANSACTION_WRITES, TRANSACTION_BYTES = 10_000, 8 << 20
 """A transaction must fit into the server's cache, and end within a minute."""
 NAMESPACE_NOT_FOUND, NAMESPACE_EXISTS, INDEX_CONFLICT = 26, 48, 85
@@ -63,6 +65,7 @@ class ChangeCollections:
         self._indexed: set[tuple[str, tuple[str, ...]]] = set()
         self._expected: dict[str, str] = {}
         """The collections that the next commit needs -> the visible one for which each stands."""
+        self._site, self._claimed = self.plugin.site, set[str]()
         self.count = 0
 
     def _match_state(self, name: str) -> dict[str, Any]:
@@ -82,10 +85,17 @@ class ChangeCollections:
     async def open(self) -> None:
         """Shut out earlier writers, and finish their swaps. Raises Permanent if a newer run has opened the sink."""
         name, opened = self.pattern.name, (self.context.generation, self.context.run)
+        if STREAM_PLACEHOLDER not in name:
+            await self._claim_for_sites(name)
         if (last := (await self._get_state(name)).get("opened")) and rank_run(*last) > rank_run(*opened):
             raise Permanent(f"run {self.context.run} was superseded by run {last[1]}", code="superseded")
         await self._update_state(name, writer=self._fence["writer"], opened=opened, min_documents=0)
         await self._finish_swaps((await self._get_state(name)).get("swaps", []))
+
+    async def _claim_for_sites(self, name: str) -> None:
+        if self._site and name not in self._claimed:
+            await open_collection(self._database[name], self.context.task, self._site)
+            self._claimed.add(name)
 
     # ---- the batches
 
@@ -101,6 +111,7 @@ class ChangeCollections:
         step, name = batch.change or ChangeStep(), self.pattern.name
         name = name if self.plugin.legacy else name.replace(STREAM_PLACEHOLDER, batch.stream)
         target = self._name_hidden(name, step.load) if step.load else name
+        await self._claim_for_sites(name)
         if step.action == "begin":
             await self._begin_load(name, target)
         elif step.load or (await self._get_state(name)).get("mirrored"):
@@ -119,6 +130,7 @@ class ChangeCollections:
             self._writes[object()] = [_Write(target, None)]
         elif not step.action:
             key = batch.schema.key if self.context.mode == "upsert" else ()
+            key = ("_id",) if key and self._site else key
             await self._create_key_index(target, key)
             for record, data in zip(batch.records, documents, strict=True):
                 self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
@@ -201,7 +213,7 @@ class ChangeCollections:
         from pymongo import DeleteMany, UpdateMany
 
         deletes = self.on_delete == "delete"
-        rest = {} if deletes else {CHANGE: {"$ne": "delete"}}
+        rest = match_site(self._site) | ({} if deletes else {CHANGE: {"$ne": "delete"}})
         cursor = self._database[name].with_options(codec_options=RAW_OPTIONS).find(rest, {"_id": 1})
         async with cursor:
             while documents := await cursor.to_list(TRANSACTION_WRITES // 10):
@@ -213,6 +225,9 @@ class ChangeCollections:
         """Raise Permanent if a collection is gone. The changes alone would make an incomplete one."""
         expected, self._expected = self._expected, {}
         existing = await self._database.list_collection_names(filter={"name": {"$in": [*expected]}}) if expected else []
+        for name in (name for target, name in expected.items() if self._site and target == name and name in existing):
+            if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
+                existing.remove(name)  # another site has created it again
         for target in expected.keys() - {*existing}:
             raise Permanent(
                 f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete; to "
@@ -229,7 +244,7 @@ class ChangeCollections:
     async def _is_shared(self, name: str) -> bool:
         """Check whether a collection has documents that this task has not written as a mirror."""
         visible, task = self._database[name], self.context.task
-        if not await visible.find_one({}, {"_id": 1}):
+        if self._site or not await visible.find_one({}, {"_id": 1}):
             return False
         if await has_other_writer(visible, task):
             return True
@@ -255,7 +270,7 @@ class ChangeCollections:
                 f"exact copy, drop it and run `{self.plugin.refresh_command}`"
             )
         else:
-            async for index in await visible.list_indexes():
+            for index in [] if self._site else await (await visible.list_indexes()).to_list():
                 if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in indexes.values()):
                     await self._database.command("createIndexes", hidden.name, indexes=[index])
             has_key = KEY_INDEX in indexes or KEY_INDEX not in await visible.index_information()
@@ -263,7 +278,10 @@ class ChangeCollections:
                 mark = {field: {"$literal": value} for field, value in build_mark(self.on_delete).items()}
                 mark |= {DELETED_AT: {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}} if DELETED_AT in mark else {}
                 merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
-                await visible.aggregate([{"$match": {at: {"$ne": None} for at in key}}, {"$set": mark}, *own_id, merge])
+                keyed = (
+                    {SITE: self._site, f"_id.{SITE}": self._site} if self._site else {at: {"$ne": None} for at in key}
+                )
+                await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
         leftovers = await self._database.list_collection_names(
             filter={"name": {"$regex": f"^{self._name_hidden(name, '')}"}}
         )
@@ -274,7 +292,9 @@ class ChangeCollections:
         for swap in swaps:
             name, hidden = swap["name"], self._database[swap["hidden"]]
             await self._update_state(name, mirrored=True, shared=swap["shared"])
-            if swap["shared"]:
+            if self._site:
+                await self._replace_site(name, hidden, swaps)
+            elif swap["shared"]:
                 own_id = [] if swap["key"] == ["_id"] else [{"$unset": "_id"}]
                 await hidden.aggregate(
                     [*own_id, {"$merge": {"into": name, "on": swap["key"], "whenMatched": "replace"}}]
@@ -287,6 +307,17 @@ class ChangeCollections:
             self._indexed = {entry for entry in self._indexed if entry[0] != name}
         if swaps:
             await self._store_writes([])
+
+    async def _replace_site(self, name: str, hidden: Collection, swaps: Sequence[dict[str, Any]]) -> None:
+        """Make the site's documents those of a load. If that is gone, an earlier writer has done so."""
+        from pymongo import DeleteMany
+
+        if await read_collection_id(hidden) is not None:
+            await open_collection(visible := self._database[name], self.context.task, self._site)
+            await self._update_state(name, uuid=await read_collection_id(visible))
+            await hidden.aggregate([{"$merge": {"into": name, "whenMatched": "replace"}}])
+            async for query in find_replaced(visible, self._site, hidden, "_id", {"found": []}):
+                await self._store_writes([_Write(name, DeleteMany(query))], swaps=swaps)
 
 
 def build_mark(on_delete: OnDelete, changed_at: Any = None) -> dict[str, Any]:

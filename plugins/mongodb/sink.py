@@ -6,7 +6,8 @@ transactions: there the position follows the batch, and after a crash the batch 
 
 `append` and `replace` write into a staging collection until the run is published; see `plugins.mongodb.staging`.
 
-The records of a source that captures changes take another way; see `plugins.mongodb.mirror`.
+The records of a source that captures changes take another way; see `plugins.mongodb.mirror`. For a collection that
+sites share, see `plugins.mongodb.sites`.
 
 Positions are in the collection `_collect_positions`, one document for each shard.
 """
@@ -45,8 +46,14 @@ from collect_node.plugin.copies import CopyContext, Repair, RowSelection, Stored
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import NULL, Type
-from plugins.mongodb import verify
-from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb import sites, verify
+from plugins.mongodb.connection import (
+    Collection,
+    MongoConnection,
+    MongoOptions,
+    has_transactions,
+    translate_mongo_errors,
+)
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDelete, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
@@ -99,7 +106,7 @@ class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    typed = stages_runs = mirrors_changes = True
+    typed = stages_runs = mirrors_changes = separates_sites = True
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:
@@ -118,20 +125,22 @@ class MongoSink(Sink[MongoSinkOptions]):
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        self._context = context
+        self._context, site = context, self.context.site
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
+            if site and not context.changes:
+                await sites.open_collection(self._target, context.task, site)
             if context.changes and (context.mode == "upsert" or not self.context.legacy):
                 await self._open_changes()
             elif self.options.on_delete != "keep":
                 raise Permanent("on_delete needs a source of changes, such as mongodb-changes", code="options")
             elif context.mode == "upsert":
-                await verify.restart_emptied_upsert(self._target, context)
+                await verify.restart_emptied_upsert(self._target, context, site)
                 await self._prepare_upsert()
             else:
                 self._staging = StagingCollection(self._target, context)
-                await self._staging.open()
+                await self._staging.open(is_shared=bool(site))
             return await self._load_checkpoint()
 
     async def _open_changes(self) -> None:
@@ -184,8 +193,8 @@ class MongoSink(Sink[MongoSinkOptions]):
     async def publish(self, run: RunSummary) -> None:
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
-            await publish_run(target, run)
-            await verify.record_published_count(target, run)
+            await publish_run(target, run, self.context.site)
+            await verify.record_published_count(target, run, self.context.site)
 
     @staticmethod
     def is_case_sensitive(options: MongoSinkOptions) -> bool:
@@ -249,23 +258,30 @@ class MongoSink(Sink[MongoSinkOptions]):
 
     async def write_identity(self, task: str, identity: str) -> None:
         with translate_mongo_errors(self.options):
-            await verify.write_identity(await self._mongo.get_collection(), task, identity)
+            target = await self._mongo.get_collection()
+            if self.context.site:
+                await sites.claim_collection(target, task, self.context.site)
+            await verify.write_identity(target, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         with translate_mongo_errors(self.options):
-            return await verify.verify_published(await self._mongo.get_collection(), task, accept=accept)
+            target = await self._mongo.get_collection()
+            return await verify.verify_published(target, task, self.context.site, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         with translate_mongo_errors(self.options):
-            return await verify.verify_shards(await self._mongo.get_collection(), context, shards, discard=discard)
+            target = await self._mongo.get_collection()
+            await verify.restart_emptied_upsert(target, context, self.context.site)
+            return await verify.verify_shards(target, context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         """Erase published records only."""
         if erasure.field.startswith("$"):  # an operator, which may match every document
             return 0
         wanted = {"$or": [{erasure.field: condition} for condition in _build_erase_conditions(erasure)]}
+        wanted |= sites.match_site(self.context.site)
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             count = await target.count_documents(wanted)
@@ -290,12 +306,11 @@ class MongoSink(Sink[MongoSinkOptions]):
         await self._mongo.close()
 
     async def _has_transactions(self) -> bool:
-        hello = await (await self._mongo.get_client()).admin.command("hello")
-        return "setName" in hello or hello.get("msg") == "isdbgrid"
+        return await has_transactions(await self._mongo.get_database())
 
     async def _prepare_upsert(self) -> None:
         self._transactions = await self._has_transactions()
-        if list(self._context.key) != ["_id"]:
+        if list(self._context.key) != ["_id"] and not self.context.site:
             await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
 
     async def _load_checkpoint(self) -> Checkpoint:
@@ -327,7 +342,8 @@ class MongoSink(Sink[MongoSinkOptions]):
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
-            data = encoder.encode_record(record if changes is None else changes.convert_record(record))
+            finish = functools.partial(self._qualify_id, key) if self.context.site else None
+            data = encoder.encode_record(record if changes is None else changes.convert_record(record), finish)
         except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > (limit := MAX_DOCUMENT_BYTES if changes is None else MAX_MIRRORED_BYTES):
@@ -336,10 +352,14 @@ class MongoSink(Sink[MongoSinkOptions]):
             raise RecordError(record, "a field name starts with $", code="column")
         return data
 
+    def _qualify_id(self, key: Sequence[str], document: Record) -> Record:
+        document = sites.qualify_id(document, self.context.site, key if self._context.mode == "upsert" else ())
+        return document if self._staging is None else {"_id": bson.ObjectId(), **document}  # publishing looks it up
+
     def _build_key_filter(self, data: bytes) -> dict[str, Any]:
         """Match the key with `$eq`: an object in a record is a value, never an operator."""
         document = RawBSONDocument(data, RAW_OPTIONS)
-        return {field: {"$eq": document[field]} for field in self._context.key}
+        return {field: {"$eq": document[field]} for field in (["_id"] if self.context.site else self._context.key)}
 
     async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:
         if not self._transactions:

@@ -24,7 +24,8 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
+from plugins.mongodb.sites import find_replaced
 from plugins.runs import Publication, decide_publication, rank_run
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
@@ -43,13 +44,13 @@ class StagingCollection:
         self._commit_id = ObjectId()
         self._count = 0
 
-    async def open(self) -> None:
+    async def open(self, *, is_shared: bool) -> None:
         """Note the run. Raises Permanent if the collection belongs to another task, or if the run came too late."""
         from pymongo import ReturnDocument
 
         context, runs = self._context, self._target.database[RUNS]
-        other = await runs.find_one({"collection": self._target.name, "task": {"$ne": context.task}})
-        if other is not None:
+        others = {"collection": self._target.name, "task": {"$ne": context.task}}
+        if not is_shared and (other := await runs.find_one(others)):
             raise Permanent(
                 f"the collection {self._target.name!r} belongs to task {other['task']}, so task {context.task} cannot "
                 "write there; choose another collection, or use mode upsert with a key",
@@ -82,19 +83,18 @@ class StagingCollection:
         return count, commit_id if count else None
 
 
-async def publish_run(target: Collection, run: RunSummary) -> None:
+async def publish_run(target: Collection, run: RunSummary, site: str) -> None:
     """Add the finished shards of a run to the target, or replace the target's documents by them."""
     runs = target.database[RUNS]
     run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
-        await _publish_staged_records(target, runs, run, run_document)
+        await _publish_staged_records(target, run, run_document, site)
     if run.complete:
         await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
 
 
-async def _publish_staged_records(
-    target: Collection, runs: Collection, run: RunSummary, run_document: dict[str, Any]
-) -> None:
+async def _publish_staged_records(target: Collection, run: RunSummary, run_document: dict[str, Any], site: str) -> None:
+    runs = target.database[RUNS]
     if run_document["state"] == "dropped":
         if run.replaces:
             return
@@ -105,14 +105,15 @@ async def _publish_staged_records(
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
         return  # a late run that only appends can still be added
     replaces = publication is Publication.REPLACE
-    if replaces and before is None and run_document["state"] == "open" and await target.find_one({}, {"_id": 1}):
+    is_first = before is None and run_document["state"] == "open"
+    if replaces and is_first and not site and await target.find_one({}, {"_id": 1}):
         raise Permanent(
             f"the collection {target.name!r} has documents from elsewhere, which a full run would delete; choose "
             "another collection, or empty this one and retry",
             code="table-taken",
         )
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
-    if not await _move_staged_records(target, run, run_document, replaces=replaces) or not run.complete:
+    if not await _move_staged_records(target, run, run_document, site, replaces=replaces) or not run.complete:
         return
     await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
     await get_staging_collection(target, run.task, run.run).drop()
@@ -122,12 +123,12 @@ async def _publish_staged_records(
 
 
 async def _move_staged_records(
-    target: Collection, run: RunSummary, run_document: dict[str, Any], *, replaces: bool
+    target: Collection, run: RunSummary, run_document: dict[str, Any], site: str, *, replaces: bool
 ) -> bool:
     """Return False if another node has published this run, or a newer one, in the meantime."""
     from pymongo.errors import OperationFailure
 
-    committed = {"mark": {"$in": await _list_commit_ids(target, run)}}
+    commit_ids, staged = await _list_commit_ids(target, run), get_staging_collection(target, run.task, run.run)
     newer = {
         "state": {"$in": PUBLISHED_STATES},
         "$expr": {"$gt": [["$generation", "$run"], [run_document["generation"], run.run]]},
@@ -135,20 +136,42 @@ async def _move_staged_records(
     over = {"_id": run_document["_id"], "state": {"$nin": ["begun"]}}
     late = {"task": run.task, "collection": target.name, "$or": [newer, over] if replaces else [over]}
     fails = {"$project": {"late": {"$toInt": "$_id"}}}
-    write = {"$out": target.name} if replaces else {"$merge": {"into": target.name, "whenMatched": "replace"}}
+    merge = {"$merge": {"into": target.name, "whenMatched": "replace"}}
     steps: list[dict[str, Any]] = [
-        {"$match": committed},
+        {"$match": {"mark": {"$in": commit_ids}}},
         {"$replaceWith": {"$mergeObjects": [{"_id": "$_id"}, "$record"]}},
         {"$unionWith": {"coll": RUNS, "pipeline": [{"$match": late}, fails]}},
-        write,
+        {"$out": target.name} if replaces and not site else merge,
     ]
     try:
-        await get_staging_collection(target, run.task, run.run).aggregate(steps)
+        await staged.aggregate(steps)
     except OperationFailure as error:
         if error.code == CONVERSION_FAILURE:
             return False
         raise
+    if site and replaces:
+        await staged.create_index("record._id")
+        async for query in find_replaced(target, site, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
+            if not await _delete_unless_late(target, query, run_document["_id"], late):
+                return False
     return True
+
+
+async def _delete_unless_late(target: Collection, query: dict[str, Any], run_id: str, late: dict[str, Any]) -> bool:
+    """The update of the run makes the transaction conflict with a node that completes it."""
+    runs = target.database[RUNS]
+
+    async def delete(session: Any) -> bool:
+        touched = await runs.update_one({"_id": run_id}, {"$inc": {"deletes": 1}}, session=session)
+        if not touched.matched_count or await runs.find_one(late, session=session):
+            return False
+        await target.delete_many(query, session=session)
+        return True
+
+    if not await has_transactions(target.database):
+        return await delete(None)
+    async with target.database.client.start_session() as session:
+        return await session.with_transaction(delete)
 
 
 async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId]:

@@ -168,12 +168,16 @@ class DocumentEncoder:
         }
         self.changed: Counter[tuple[str, str]] = Counter()
 
-    def encode_record(self, record: Record) -> bytes:
-        """Raises ValueError if MongoDB cannot hold the record, or if a value does not fit the option `types`."""
+    def encode_record(self, record: Record, finish: Callable[[Record], Record] | None = None) -> bytes:
+        """Raises ValueError if MongoDB cannot hold the record, or if a value does not fit the option `types`.
+
+        `finish` changes the document after its values have their BSON types.
+        """
         for path, name in self._types.items():
             record = _convert_at_path(record, path.split("."), functools.partial(convert_named_value, path, name))
         try:
-            return bson.encode({name: self._encode_field(name, value) for name, value in record.items()})
+            document = {name: self._encode_field(name, value) for name, value in record.items()}
+            return bson.encode(finish(document) if finish else document)
         except (BSONError, OverflowError, TypeError, RecursionError) as error:
             raise ValueError(str(error)) from None
 

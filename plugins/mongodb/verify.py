@@ -13,10 +13,9 @@ import msgspec
 from collect_node.plugin import Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plurals import format_count
-from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.connection import Collection
+from plugins.mongodb.sites import TASKS, match_site
 from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection, match_run
-
-TASKS = f"{INTERNAL_PREFIX}tasks"
 
 
 async def read_history(target: Collection, task: str) -> SinkHistory:
@@ -54,9 +53,9 @@ async def write_identity(target: Collection, task: str, identity: str) -> None:
     await _update_state(target, task, {"$set": {"identity": identity}})
 
 
-async def record_published_count(target: Collection, run: RunSummary) -> None:
+async def record_published_count(target: Collection, run: RunSummary, site: str) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
-    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target)}}
+    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target, site)}}
     if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
     await _update_state(target, run.task, change)
@@ -67,20 +66,19 @@ async def record_deletions(target: Collection, documents: int) -> None:
     await target.database[TASKS].update_many({"collection": target.name}, {"$inc": {"min_documents": -documents}})
 
 
-async def verify_published(target: Collection, task: str, *, accept: bool) -> str:
-    documents = await _count_documents(target)
+async def verify_published(target: Collection, task: str, site: str, *, accept: bool) -> str:
+    documents = await _count_documents(target, site)
     if accept:
         await _update_state(target, task, {"$set": {"min_documents": documents}})
         return ""
     expected = (await _read_state(target, task)).get("min_documents", 0)
     if documents < expected:
-        return (
-            f"the collection {target.name!r} has {format_count(documents, 'document')}, but had at least {expected:,}"
-        )
+        count = format_count(documents, "document") + " of this site" * bool(site)
+        return f"the collection {target.name!r} has {count}, but had at least {expected:,}"
     return ""
 
 
-async def restart_emptied_upsert(target: Collection, context: SinkContext) -> None:
+async def restart_emptied_upsert(target: Collection, context: SinkContext, site: str) -> None:
     """Forget the positions of an upsert whose collection was dropped or emptied since it committed records.
 
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
@@ -89,7 +87,7 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext) -> No
     if (
         context.mode == "upsert"
         and not (context.consumed or context.changes)
-        and not await target.find_one({}, {"_id": 1})
+        and not await target.find_one(match_site(site), {"_id": 1})
     ):
         committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
         await target.database[POSITIONS].delete_many(committed)
@@ -98,7 +96,6 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext) -> No
 async def verify_shards(
     target: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
-    await restart_emptied_upsert(target, context)
     run, positions = match_run(target, context.task, context.run), target.database[POSITIONS]
     stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
     damaged = []
@@ -117,8 +114,8 @@ async def verify_shards(
     return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] not in damaged}
 
 
-async def _count_documents(target: Collection) -> int:
-    return await target.count_documents({}, limit=MAX_VERIFIED_ROWS)
+async def _count_documents(target: Collection, site: str = "") -> int:
+    return await target.count_documents(match_site(site), limit=MAX_VERIFIED_ROWS)
 
 
 async def _read_state(target: Collection, task: str) -> dict[str, Any]:

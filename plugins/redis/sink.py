@@ -31,6 +31,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
+from collect_node.plugin.context import SITE
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key_template
@@ -44,6 +45,8 @@ MAX_MERGED_RECORDS = 2000
 """Records of small batches that share a transaction, which takes three round trips."""
 CHECKPOINT_TTL = 30 * 86_400
 """Seconds after which an unused position expires."""
+_BEGINS_WITH_SITE = re.compile(rf"([^{{]*:)?\{{{SITE}\}}(:|$)")
+"""Matches a template in which no value of a record comes before the site, so that the keys of two sites differ."""
 
 
 class RedisSinkOptions(RedisOptions, kw_only=True):
@@ -73,13 +76,16 @@ class RedisSink(Sink[RedisSinkOptions]):
     """Redis hashes, entries of a stream, or elements of a list."""
 
     upserts_by_default = False  # a list and a stream cannot
-    routes_changes = True
+    routes_changes = separates_sites = True
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._connection = RedisConnection(context)
         self._buffer = WriteBuffer(MAX_MERGED_RECORDS)
+        self._template = self.options.hash or ""
+        if context.site and not _BEGINS_WITH_SITE.match(self._template):
+            self._template = f"{{{SITE}}}:{self._template}"
 
     @property
     def needs_commit(self) -> bool:
@@ -102,6 +108,8 @@ class RedisSink(Sink[RedisSinkOptions]):
         if (key := options.stream if options.list is None else options.list) is not None:
             key = key if self.context.legacy else key.replace("{stream}", batch.stream)
             writes = [(key, write[1] if options.list is None else write) for write in writes]
+        if self.context.site and any(str(write[0]).startswith("_collect:") for write in writes):
+            raise Permanent("keys that begin with _collect: are reserved; rename the stream", code="options")
         self._buffer.add(batch.end, writes, batch.bytes)
 
     async def check_batch(self, batch: Batch) -> None:
@@ -156,7 +164,8 @@ class RedisSink(Sink[RedisSinkOptions]):
         return {shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data}
 
     async def erase_records(self, erasure: Erasure) -> int:
-        if (template := self.options.hash) is None:
+        template = self._template
+        if self.options.hash is None:
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         erased_keys = set()
         async with self._connection as redis:
@@ -198,7 +207,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             raise RecordError(record, "the record has no fields with values", code="value")
         if options.stream is not None:
             return options.stream, fields
-        return fill_key_template(options.hash or "", record, "key"), fields
+        return fill_key_template(self._template, record, "key"), fields
 
     async def _commit_batch(self, redis: Client, expected: Position, step: BufferedBatch, max_cursor: Any) -> None:
         from redis.exceptions import WatchError

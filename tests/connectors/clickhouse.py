@@ -49,6 +49,7 @@ from plugins.clickhouse.source import ClickHouseSource
 from tests.connectors.clickhouse_server import Database
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture
+from tests.plugins import sites
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
 
 pytestmark = pytest.mark.slow
@@ -460,3 +461,31 @@ async def test_the_source_reads_the_types_of_clickhouse(db: Database) -> None:
     db.execute("CREATE VIEW late AS SELECT toDateTime64('2299-01-01 00:00:00', 7) AS at")
     with pytest.raises(Permanent, match="column 'at' needs nanoseconds"):
         await read_with_source(db, "late")
+
+
+def share_table(db: Database) -> sites.Destination:
+    return sites.Destination(ClickHouseSink, {"url": db.url, "table": "{stream}"}, db.read_table)
+
+
+@pytest.mark.parametrize("mode", [mode for mode in sites.MODES if mode != "marks"])
+async def test_sites_share_a_table(db: Database, mode: str) -> None:
+    await sites.check_sites(share_table(db), mode)
+
+
+async def test_a_site_notices_its_own_loss(db: Database) -> None:
+    first, second = (sites.Site(share_table(db), name, "append") for name in ("007", "7"))
+    first.columns["value"] = "int32"
+    for site in (first, second):
+        await site.run()
+    db.execute("ALTER TABLE t DROP PARTITION '007'")
+    await second.run()
+    async with first.open_sink() as sink:
+        assert "has 0 rows" in await sink.verify_published(first.task, accept=False)
+
+
+@pytest.mark.parametrize("mode", ["append", "replace", "mirror"])
+async def test_sites_leave_a_foreign_table_alone(db: Database, mode: str) -> None:
+    await run_task(db, "append", make_batch({"id": 1}, id="int64"))
+    with pytest.raises(Permanent, match="sites of this task"):
+        await sites.Site(share_table(db), "7", mode).run()
+    assert [*map(list, db.read_table())] == [["id"]]

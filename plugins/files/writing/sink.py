@@ -15,6 +15,9 @@ log. That version is the publication. See `publishing` and `folder`.
 
 One file. If the path names a file, such as `out/sales.csv`, the folder is a hidden one next to it, `out/.sales.csv`.
 Each publish joins the parts into the file.
+
+Sites. Each has its own folder, `<folder>/<site>`, or its own file, `out/<site>/sales.csv`. The name is not
+`_site=<site>`, because pyarrow skips such folders.
 """
 
 import asyncio
@@ -55,7 +58,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.compression import SUFFIXES as CODEC_SUFFIXES
 from plugins.files.stores.inputs import COMPRESSORS
 from plugins.files.stores.sftp import Sftp
-from plugins.files.stores.store import FolderStore, NewFile, translate_disk_errors
+from plugins.files.stores.store import FileStore, FolderStore, NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
     OWNER_FILE,
@@ -83,6 +86,7 @@ from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
+from plugins.owners import name_owner
 from plugins.positions import is_same_position
 
 SUFFIXES = {
@@ -149,7 +153,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
-    stages_runs = True
+    stages_runs = separates_sites = True
     operational_options = frozenset({"compact"})
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
@@ -205,6 +209,13 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         if not self._single_file and self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
             remedy = f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
             context.warn(f"{self._path} is a folder, not a compressed file; {remedy}")
+        self._sites_store = None
+        if context.site and self._single_file:
+            self._path = f"{self._path.removesuffix(self._single_file)}{context.site}/{self._single_file}"
+            folder = split_sink_path(self._path, self.format)[0]
+        elif context.site:
+            self._sites_store = await open_store(context, folder)
+            self._path = folder = f"{folder.rstrip('/')}/{context.site}"
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
         self._keeps_layout = context.legacy and not self.options.compact
@@ -432,9 +443,11 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     def _claim_folder(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
+        if self._sites_store is not None:
+            self._claim_for_sites(self._sites_store, name_owner(task, self.context.site))
         self._store.make_folder("")
         if self._store.read_file(OWNER_FILE) is None:
-            self._refuse_lake_table()
+            self._refuse_lake_table(self._store)
             if self._single_file and self._parent_store.has_file(self._single_file):
                 raise Permanent(
                     f"{self._path!r} exists and was not written by this task; move it away or choose another path",
@@ -447,20 +460,22 @@ class FileSink(FolderSink[FileSinkOptionsT]):
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        owner = read_folder_owner(self._store)
-        if owner.task != task:
-            raise Permanent(
-                f"folder {self._path!r} belongs to task {owner.task}, so task {task} cannot write there; "
-                "choose another path, or move the folder away if its task no longer exists",
-                code="folder-taken",
-            )
+        owner = _require_owner(self._store, self._path, task)
         if identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
 
-    def _refuse_lake_table(self) -> None:
+    def _claim_for_sites(self, store: FileStore, owner: str) -> None:
+        """Claim the folder that has the folders of all sites."""
+        if read_folder_owner(store).task != owner:
+            store.make_folder("")
+            self._refuse_lake_table(store)
+            store.create_exclusive(OWNER_FILE, msgspec.json.encode(FolderOwner(task=owner)))
+            _require_owner(store, self.options.path, owner)
+
+    def _refuse_lake_table(self, store: FileStore) -> None:
         """The readers of such a table would not see our files, and its maintenance would delete them."""
-        folders = [] if self._single_file else self._store.list_folders()
-        metadata = self._store.list_files("metadata") if "metadata" in folders else []
+        folders = [] if self._single_file else store.list_folders()
+        metadata = store.list_files("metadata") if "metadata" in folders else []
         if "_delta_log" in folders or any(name.endswith(".metadata.json") for name in metadata):
             plugin = "delta" if "_delta_log" in folders else "iceberg"
             raise Permanent(
@@ -478,7 +493,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
     def _read_content(self, task: str) -> SinkContent:
-        self._refuse_lake_table()
+        self._refuse_lake_table(self._store)
         owner = read_folder_owner(self._store)
         runs = read_current_state(self._store, everywhere=self._keeps_layout).runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
@@ -504,6 +519,8 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             self._discard_parts()
             self._store.close()
             self._parent_store.close()
+            if self._sites_store is not None:
+                self._sites_store.close()
 
     def _drain_buffers(self) -> None:
         """Move all written records into their parts."""
@@ -619,6 +636,16 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             join_parts=self._join_parts,
             unify_columns=unify_columns,
         )
+
+
+def _require_owner(store: FileStore, path: str, task: str) -> FolderOwner:
+    if (owner := read_folder_owner(store)).task != task:
+        raise Permanent(
+            f"folder {path!r} belongs to task {owner.task}, so task {task} cannot write there; "
+            "choose another path, or move the folder away if its task no longer exists",
+            code="folder-taken",
+        )
+    return owner
 
 
 def split_sink_path(path: str, plugin: str) -> tuple[str, str]:
