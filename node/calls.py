@@ -182,3 +182,10 @@ class ListLaggingTasks(Call[list[TaskLag]], name="behind"):
     """Cluster -> alerts: list the tasks of this node that are furthest behind. `tenant`: None for all tenants."""
 
     tenant: str | None
+
+
+class CheckSiteRunsTask(Call[None], name="site-runs-task"):
+    """Tasks -> sites: refuse with 404 unless the task with this id is assigned to this site."""
+
+    site: str
+    task: str

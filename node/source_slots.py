@@ -52,7 +52,11 @@ class SourceReleases:
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
         table, slot = before.spec["source"], (before.changes and before.changes.slot) or ""
-        if (action not in ("cancel", "delete") and not slot) or is_companion_name(before.name):
+        if (
+            (action not in ("cancel", "delete") and not slot)
+            or is_companion_name(before.name)
+            or "sites" in before.spec
+        ):
             return []
         source = self._host.registry.find_source(table["plugin"]) or Source
         owner = format_owner(before.id, round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000))

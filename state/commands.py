@@ -80,6 +80,18 @@ class ReplaceSpec(Command, frozen=True):
     protocol: int = 0
 
 
+class CommandSites(Command, frozen=True):
+    """For a task with `sites`: what one site should do, or all of them if `site` is empty.
+
+    `action`: pause, resume, run, accept, refresh, refresh-streams, retry or replay.
+    """
+
+    kind = "sites"
+    action: str
+    site: str = ""
+    streams: tuple[str, ...] = ()
+
+
 class RunCommand(Command, frozen=True):
     """A command about one run. A new run is named after the request's key, so a repeat starts no second run."""
 

@@ -22,6 +22,7 @@ from state.commands import (
     Cancel,
     ChangeLimits,
     ChangeRetryPolicy,
+    Command,
     Delete,
     MarkNormal,
     MarkUnusual,
@@ -120,6 +121,12 @@ def _command_sort_key(fact: CommandFact) -> tuple[int, int, str, bytes]:
     into the arguments.
     """
     return (fact.revision, fact.at_ms, fact.kind, msgspec.msgpack.encode(fact))
+
+
+def list_commands(facts: Iterable[CommandFact]) -> list[Command]:
+    """List the commands of one task in the order in which they count, without repetitions."""
+    ordered = dict(sorted(((_command_sort_key(fact), fact) for fact in facts), key=lambda pair: pair[0]))
+    return [command for fact in ordered.values() if (command := decode_command(fact)) is not None]
 
 
 def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:

@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from collect_node.client.errors import ProblemError, Unreachable, WaitTimeout
+from collect_node.client.errors import InvalidInput, ProblemError, Unreachable, WaitTimeout
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import QUARANTINED, TERMINAL, Run, Task, explain_reload, is_same_run
 
@@ -89,8 +89,8 @@ def _describe_queued_run(task: Task, run_id: str) -> Task:
 
 
 def is_recurring(task: Task) -> bool:
-    """Check whether a schedule or other tasks start the runs of a task. A submit then starts none."""
-    return "schedule" in task.spec or "after" in task.spec
+    """Check whether a schedule, other tasks or sites start the runs of a task. A submit then starts none."""
+    return "schedule" in task.spec or "after" in task.spec or "sites" in task.spec
 
 
 def has_run_ended(task: Task) -> bool:
@@ -102,6 +102,11 @@ async def wait_for_runs(
     read: ReadTask, tasks: Sequence[Task], *, deadline: float, on_progress: OnProgress | None
 ) -> RunResult:
     """Wait until the run of each task has ended. `deadline` is a time of `monotonic`. Raises WaitTimeout."""
+    if names := [task.name or task.id for task in tasks if "sites" in task.spec]:
+        remedy = f"`collect show {names[0]}` shows how far each site is"
+        raise InvalidInput(
+            f"{names[0]} runs at its sites, each at its own pace, so there is no run to wait for; {remedy}"
+        )
     runs = [_AwaitedRun(task) for task in tasks]
 
     async def read_runs() -> list[Task]:

@@ -28,10 +28,10 @@ class Certificate:
     `context` is for the server. Each handshake uses the newest pair that could be loaded. Open connections keep theirs.
     """
 
-    def __init__(self, cert: Path, key: Path) -> None:
-        self._cert, self._key = cert, key
+    def __init__(self, cert: Path, key: Path, section: str = "http") -> None:
+        self._cert, self._key, self._section = cert, key, section
         self._seen = self._read_file_stamps()
-        self.context = self._newest = load_tls(cert, key)
+        self.context = self._newest = load_tls(cert, key, section)
         self.context.sni_callback = self._use_newest_context
 
     async def reload_forever(self) -> None:
@@ -47,7 +47,7 @@ class Certificate:
             return
         self._seen = stamp
         try:
-            self._newest = load_tls(self._cert, self._key)
+            self._newest = load_tls(self._cert, self._key, self._section)
         except TlsError as error:
             log.warning("%s; the API keeps its previous certificate", error)
         else:
@@ -60,9 +60,9 @@ class Certificate:
         return _read_file_stamp(self._cert), _read_file_stamp(self._key)
 
 
-def load_tls(cert: Path, key: Path) -> ssl.SSLContext:
+def load_tls(cert: Path, key: Path, section: str = "http") -> ssl.SSLContext:
     """Create a server context with this chain and key (PEM), TLS 1.2 or later. Raises TlsError."""
-    for name, path in (("http.tls_cert", cert), ("http.tls_key", key)):
+    for name, path in ((f"{section}.tls_cert", cert), (f"{section}.tls_key", key)):
         if _read_file_stamp(path) == MISSING_FILE:
             raise TlsError(f"{name}: there is no file {str(path)!r}")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
@@ -70,7 +70,7 @@ def load_tls(cert: Path, key: Path) -> ssl.SSLContext:
     try:
         context.load_cert_chain(cert, key, password=_refuse_key_passphrase)
     except (ssl.SSLError, OSError, ValueError) as error:
-        raise TlsError(f"http.tls_cert {str(cert)!r} with http.tls_key {str(key)!r}: {error}") from None
+        raise TlsError(f"{section}.tls_cert {str(cert)!r} with {section}.tls_key {str(key)!r}: {error}") from None
     return context
 
 

@@ -158,6 +158,32 @@ class MeshConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
 
 
+class SitesConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The HTTPS port that sites dial. It opens with the first `collect sites add`, and serves only sites."""
+
+    bind: Annotated[
+        Address | None,
+        about(
+            f"Address of the port for sites. By default port {v.SITES_PORT} on the host of `mesh.bind`; if that is "
+            "taken, a free port, which the node keeps."
+        ),
+        v.make_optional_parser(v.make_address_parser("0.0.0.0")),  # noqa: S104  (only sites are admitted)
+        Flag("--sites", "HOST:PORT"),
+    ] = None
+    advertise: Annotated[
+        Address | None,
+        about("Address at which sites reach that port, if it differs (NAT, containers)."),
+        v.make_advertise_parser(65535),
+        Flag("--advertise-sites", "HOST:PORT"),
+    ] = None
+    tls_cert: Annotated[
+        Path | None,
+        about("Certificate chain in PEM. By default the mesh issues its own, which sites trust through their token."),
+        v.parse_existing_file,
+    ] = None
+    tls_key: Annotated[Path | None, about("Private key of the certificate, in PEM."), v.parse_existing_file] = None
+
+
 class GossipConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Failure detection. Slower timing tolerates a worse network, but work moves away from a dead node later."""
 
@@ -380,6 +406,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     node: NodeConfig
     http: HttpConfig
     mesh: MeshConfig
+    sites: SitesConfig
     gossip: GossipConfig
     state: StateConfig
     encryption: EncryptionConfig
@@ -445,7 +472,8 @@ def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, Raw
     replicas, durability = effective["state.replicas"], effective["state.durability"]
     if replicas < durability:
         yield "state.replicas", f"must be at least state.durability, which is {durability}"
-    for first, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
+    pairs = (("tls_cert", "tls_key"), ("tls_key", "tls_cert"))
+    for first, other in ((f"{table}.{a}", f"{table}.{b}") for table in ("http", "sites") for a, b in pairs):
         if values.get(first) and not _is_key_set(entries, other):
             yield first, f"needs {other} as well"
     if values.get("encryption.state") and not _is_key_set(entries, "encryption.key"):

@@ -19,6 +19,7 @@ from node.spec.units import DURATION_FORM, parse_duration, parse_size
 
 MESH_PORT = 8701
 MESH_PORTS = 3
+SITES_PORT = 8743
 """A node uses this many ports, starting with the port in `mesh.bind`."""
 
 MIN_WORKER_MEMORY = 256 << 20
@@ -62,6 +63,11 @@ def make_address_parser(default_host: str, last_port: int = 65535) -> Parser:
         return value
 
     return parse_value
+
+
+def make_optional_parser(parse: Parser) -> Parser:
+    """Parse as `parse` does. Empty: None."""
+    return lambda raw, base: None if raw == "" else parse(raw, base)
 
 
 def make_advertise_parser(last_port: int) -> Parser:

@@ -107,6 +107,9 @@ class TaskReader:
         if request is not None and request.kind != "schedule":
             return "pending", explain_waiting_task(self.core, self.live_task)
         if self.live_task.recurring:
+            if (labels := self.effective.spec.sites) is not None:
+                selection = ", ".join(f"{key}={value}" for key, value in labels.items())
+                return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites"
             if request is not None and self.effective.spec.after:
                 return "pending", explain_waiting_task(self.core, self.live_task)
             waits = explain_waiting_task(self.core, self.live_task) if request is not None else None
@@ -203,6 +206,8 @@ class TaskReader:
         return name in self._list_run_names()
 
     def _list_run_names(self) -> list[str]:
+        if self.live_task.effective.spec.sites is not None:
+            return []  # any runs are those of a deleted task with this name
         names = {*self.facts.runs, *[FIRST_RUN] * (self.id.group_index in self.group.done)}
         if summaries := self.facts.summaries:
             last = max(summary.last for summary in summaries)

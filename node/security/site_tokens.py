@@ -8,7 +8,7 @@ The refusals that a site must tell apart, by the last word of the problem's `typ
 expired), 401 `site-revoked`, 401 `site-unknown`, 409 `site-fenced` (another instance is registered) and 429.
 """
 
-import datetime
+import datetime as dt
 import hashlib
 import secrets
 import ssl
@@ -28,8 +28,8 @@ PREFIX = "cs1-"
 CREDENTIAL_PREFIX = "site."
 SECRET_LENGTH = 20
 AUTHORITY_NAME = "collect-node sites"
-_VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)  # a site's clock may be wrong
-_VALID_UNTIL = datetime.datetime(9999, 12, 31, tzinfo=datetime.UTC)
+_VALID_FROM = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)  # a site's clock may be wrong
+_VALID_UNTIL = dt.datetime(9999, 12, 31, tzinfo=dt.UTC)
 
 
 class SiteToken(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -20,6 +20,7 @@ from node.services.retention.service import RetentionService
 from node.services.secrets.service import SecretService
 from node.services.sessions import SessionService
 from node.services.settings.service import SettingService
+from node.services.sites.service import SiteService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
@@ -41,6 +42,7 @@ SERVICES: tuple[type[Service], ...] = (
     TenantService,
     AuditService,
     SecretService,
+    SiteService,
     ConnectorService,
     MirrorService,
     VerifyService,

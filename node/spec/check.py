@@ -6,6 +6,7 @@ error.
 """
 
 import asyncio
+import dataclasses
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType, UnionType
@@ -39,6 +40,7 @@ from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_rules, require_mode_section
 from node.spec.sinks import split_sinks
+from node.spec.sites import check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
 from node.spec.stream_rules import check_streams, is_allowed_if_legacy
 from node.spec.streams import knows_keys
@@ -254,8 +256,10 @@ class SpecChecker:
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
         _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
+        if spec.sites is not None:
+            check_site_rules(spec, problems)
         self._check_plugins(spec, problems, single=single)
-        if spec.steps:
+        if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
         if self._legacy:
             problems.items[:] = [item for item in problems.items if not is_allowed_if_legacy(item)]
@@ -267,16 +271,9 @@ class SpecChecker:
 
     def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.get_plugin_checker(spec)
-        source = None
-        plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)
-        if not problems.has_error_at("/source"):
-            elsewhere = placed or bool(spec.after)  # an upstream task may create its files
-            source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
-            _check_cursor(spec, source, problems)
-            _check_source_sharing(spec, source, problems)
-            if spec.diff and source and (reason := explain_incomparable(source)):
-                problems.add("/diff", f"the task cannot be compared: {reason}", remedy="remove [diff]")
-        steps = _check_transforms(spec, plugins, problems, placed=placed)
+        readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
+        source, spec = _check_source(spec, readers, problems, placed=placed)
+        steps = _check_transforms(spec, readers, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
         if not spec.sink:
@@ -289,7 +286,9 @@ class SpecChecker:
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
-            if not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
+            if spec.sites is not None and not problems.has_error_at(pointer):
+                check_site_sink(plugins.registry.get_sink(table["plugin"]), table, pointer, problems)
+            elif not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
                 problems.add(
                     f"{pointer}/path",
                     "lies where the source reads: the next run would read the result of this one",
@@ -301,7 +300,30 @@ class SpecChecker:
         elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
             problems.hints.append(_LATE_COMMITS)
         if source is not None and not problems.has_error_at("/source"):
-            check_streams(spec, source, plugins, problems, placed=placed, single=single)
+            check_streams(spec, source, readers, problems, placed=placed, single=single)
+
+
+def _check_source(
+    spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
+) -> tuple[type[Source] | None, TaskSpec]:
+    """Check the source. Returns its class if known, and the spec for further checks, in which it has an address."""
+    if spec.sites is None:
+        plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)
+    if problems.has_error_at("/source"):
+        return None, spec
+    if spec.sites is None:
+        elsewhere = placed or bool(spec.after)  # an upstream task may create its files
+        source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=elsewhere)
+    else:
+        source, sample = check_site_source(spec.source, describe_plugin_usage(spec), plugins, problems)
+        if source is None:
+            return None, spec
+        spec = msgspec.structs.replace(spec, source=sample)
+    _check_cursor(spec, source, problems)
+    _check_source_sharing(spec, source, problems)
+    if spec.diff and source and (reason := explain_incomparable(source)):
+        problems.add("/diff", f"the task cannot be compared: {reason}", remedy="remove [diff]")
+    return source, spec
 
 
 def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, source_keys: bool) -> None:

@@ -511,7 +511,8 @@ def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], regis
             return table
 
     sinks = [rebind(table, registry.get_sink) for table in spec.sink]
-    return replace(spec, source=rebind(spec.source, registry.get_source), sink=sinks)
+    source = rebind(spec.source, registry.get_source) if spec.sites is None else spec.source
+    return replace(spec, source=source, sink=sinks)
 
 
 def add_credentials(table: PluginTable, connection: Connection, name_secret: Callable[[str], str]) -> PluginTable:

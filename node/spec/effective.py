@@ -87,6 +87,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
     plain = (
         spec.schedule is None
         and not (spec.after or spec.steps)
+        and spec.sites is None
         and spec.mode == "full"
         and spec.placement == PlacementSpec()
         and spec.expect == Expectations()
@@ -144,8 +145,8 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def starts_itself(self) -> bool:
-        """Whether `schedule` or `after` starts the runs, instead of the submit."""
-        return self.spec.schedule is not None or bool(self.spec.after)
+        """Whether `schedule`, `after` or the sites start the runs, instead of the submit."""
+        return self.spec.schedule is not None or bool(self.spec.after) or self.spec.sites is not None
 
     @property
     def current(self) -> TaskSpec:

@@ -70,10 +70,12 @@ class PluginChecker:
     """Checks the tables of sources, sinks and transforms.
 
     `placed`: the task says where it runs. That may be another node, so missing roots and files are not errors here.
+    `at_sites`: the tables run at sites, which have their own secrets, programs and files.
     """
 
     registry: Registry
     _context: SpecContext | Callable[[], SpecContext]
+    at_sites: bool = False
 
     @property
     def context(self) -> SpecContext:
@@ -115,9 +117,10 @@ class PluginChecker:
         if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
             for problem in options.find_ignored(usage):
                 _report_option_problem(problem, pointer, problems)
-        self._check_secrets(plugin, given, options, pointer, problems)
-        self._check_program(get_program_name(table), f"{pointer}/program", problems)
-        self._check_paths(role, plugin, options, pointer, problems, placed=placed)
+        if not self.at_sites:
+            self._check_secrets(plugin, given, options, pointer, problems)
+            self._check_program(get_program_name(table), f"{pointer}/program", problems)
+        self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites)
         if has_renames(plugin.Options):
             stored, old_spellings = to_stored_spelling(plugin.Options, table)
             table.clear()

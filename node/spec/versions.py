@@ -37,7 +37,7 @@ _OLD_TYPE_WORDS = {
 def list_new_features(spec: TaskSpec) -> Iterator[str]:
     """Yield the JSON pointer of each setting that version 1.0.0 does not have."""
     given = {"streams": spec.streams, "combine_streams": spec.combine_streams, "expect/consumed": spec.expect.consumed}
-    given |= {"after": spec.after, "steps": spec.steps, "diff": spec.diff}
+    given |= {"after": spec.after, "steps": spec.steps, "diff": spec.diff, "sites": spec.sites is not None}
     yield from (f"/{name}" for name, value in given.items() if value)
     yield from _list_new_options("source", spec.source, "/source")
     if spec.source["plugin"] == "mongodb" and "collection" not in spec.source:

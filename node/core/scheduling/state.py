@@ -67,6 +67,8 @@ class SchedulerState:
         self.tasks = LiveTaskIndex()
         self.dependents: set[TaskKey] = set()
         """The live tasks that have `after`, and some that are gone."""
+        self.site_tasks: set[TaskKey] = set()
+        """The tasks with `sites` that may have changed. The service that announces them empties it."""
         self.bulk: dict[tuple[int, str], list[BulkGroup]] = {}
         self.backlog = Backlog()
         self.effects: list[Effect] = []

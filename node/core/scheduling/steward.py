@@ -399,6 +399,8 @@ class Steward:
             self.leasing.quorum_tasks.add(task.id)
         if task.effective.spec.after:
             self.scheduler.dependents.add(task.id)
+        if task.effective.spec.sites is not None:
+            self.scheduler.site_tasks.add(task.id)
         run = task.run
         if run is not None and (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             run = None

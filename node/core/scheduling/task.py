@@ -172,8 +172,8 @@ class LiveTask:
 
     @property
     def scheduled(self) -> bool:
-        """Whether the schedule is in force."""
-        return self.effective.spec.schedule is not None and self.recurring
+        """Whether the schedule is in force in this mesh."""
+        return self.effective.spec.schedule is not None and self.effective.spec.sites is None and self.recurring
 
     @property
     def recurring(self) -> bool:
@@ -231,6 +231,8 @@ class LiveTask:
         """Return the runs to do, in order: the submit, what users asked for later, runs that an earlier steward began,
         and what is due by schedule.
         """
+        if self.effective.spec.sites is not None:
+            return []
         # If `schedule` or `after` was removed, the run of the submit would be older than the runs since.
         is_outdated = self.desired.spec is not None and self.facts.runs and FIRST_RUN not in self.facts.runs
         first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.group)]
@@ -423,7 +425,12 @@ class LiveTask:
 
 
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
-    """Return what a node must have to run the task."""
+    """Return what a node must have to run the task. For a task with `sites`, that is only its sink."""
+    if spec.sites is not None:
+        needs = derive_requirements(
+            replace(spec, source={"plugin": ""}, transform=[], streams={}, sites=None), roots, origin
+        )
+        return replace(needs, plugins=needs.plugins - {"collector:"})
     plugins = [f"collector:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
     plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]

@@ -18,6 +18,7 @@ from aiohttp import web
 from structlog import get_logger
 
 from collect_node.schema.access import AuditEntry
+from collect_node.schema.sites import SITE_PATH
 from node.api.context import CALLER, CHANGE
 from node.api.route import get_route
 from node.calls import Call, RecordAuditEntry, handles
@@ -99,6 +100,8 @@ class AuditJournal:
 
     def record_request(self, request: web.Request, response: web.StreamResponse) -> None:
         if request.method in READ_METHODS and response.status not in REFUSED_STATUSES:
+            return
+        if request.path.startswith(SITE_PATH):  # sites report all the time; their enrollment has an entry of its own
             return
         caller, route = request.get(CALLER), get_route(request)
         entry = AuditEntry(

@@ -73,6 +73,8 @@ class SinkErasures:
     async def erase_records(self, task: LiveTask, erasure: Erasure) -> tuple[int, str | None]:
         """Return the number of erased records, and why some may be left."""
         core = self._host.core
+        if task.effective.spec.sites is not None:
+            return 0, "the task runs at sites: delete the records in its sink yourself, and also at the sites"
         eligible = [
             node for node, reasons in core.steward.leasing.explain_node_eligibility(task.needs).items() if not reasons
         ]

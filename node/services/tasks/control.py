@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from aiohttp import web
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from collect_node.plugin import AppendSink, Source, ordering
 from collect_node.schema.cluster import MatchCount
@@ -35,7 +35,7 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, handles
+from node.calls import Ask, Call, CheckSiteRunsTask, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import find_change_position
@@ -47,10 +47,12 @@ from node.execution.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.companions import update_companions
+from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
+from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
 from node.services.tasks.submit import TaskSubmits
 from node.source_slots import SourceReleases
@@ -69,6 +71,7 @@ from state.commands import (
     ChangeLimits,
     ChangeRetryPolicy,
     Command,
+    CommandSites,
     MarkNormal,
     MarkUnusual,
     ReplaceSpec,
@@ -98,39 +101,8 @@ _COMMAND_KINDS = {
     "retry": ("retry", "letters", "retry-policy"),
 }
 """The kinds of command that an action can write, if they are not simply its name."""
-
-
-class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The arguments of all actions. Only those that are set are sent."""
-
-    # run: see `RunBody`
-    full_refresh: bool = False
-    accept_sink: bool = False
-    streams: list[str] = []
-    queue: bool = False
-    # retry: see `RetryBody`
-    strategy: str | None = None
-    attempts: int | None = None
-    delay: float | None = None
-    max_delay: float | None = None
-    letters: list[dict[str, Any]] | None = None
-    codes: list[str] | None = None
-    ids: list[str] | None = None
-    dead_letters: bool = False
-    # patch: see `PatchBody`
-    priority: int | UnsetType | None = UNSET
-    limits: dict[str, Any] | UnsetType | None = UNSET
-    retry: dict[str, Any] | UnsetType | None = UNSET
-    # replace: the canonical spec
-    spec: bytes = b""
-    # state: the cursor as JSON; without it the task starts over
-    cursor: bytes | None = None
-    # normal, unusual: see `NormalBody`
-    run: str | UnsetType | None = UNSET
-    # backfill: from and to
-    bounds: tuple[Any, Any] | None = None
-    # discard: with `ids`, selects the dead letters
-    cause: str | None = None
+_SAME_WITH_SITES = ("pause", "resume", "cancel", "delete", "patch", "replace")
+"""The actions that need no command of their own to reach all sites of a task."""
 
 
 class ControlTask(Call[Task], name="control"):
@@ -177,6 +149,7 @@ class _Change(NamedTuple):
 
 
 Change = Annotated[_Change, From(_Change)]
+SiteParam = Annotated[str | None, Param("For a task with `sites`: act only at this site.")]
 _ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody}
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
 _CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422, 503, 507)}
@@ -186,15 +159,22 @@ _CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422,
 class TaskControls:
     tag = "control"
 
-    def __init__(self, replicas: Replicas, submits: TaskSubmits, lists: TaskLists, releases: SourceReleases) -> None:
+    def __init__(
+        self, replicas: Replicas, submits: TaskSubmits, lists: TaskLists, releases: SourceReleases, ask: Ask
+    ) -> None:
         self._replicas, self._submits, self._lists, self._releases = replicas, submits, lists, releases
+        self._ask = ask
 
     @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_CHANGE_WITH_BODY)
     @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
-    async def control_task(self, change: Change, action: str) -> Reply[Task]:
+    async def control_task(self, change: Change, action: str, site: SiteParam = None) -> Reply[Task]:
         """Ask one task to {action}."""
-        return await self._apply_change(change, action, await _read_control_options(change.request, action))
+        options = await _read_control_options(change.request, action)
+        if site is not None:
+            task_id, options.site = await self._replicas.find_task_id(change.task), site
+            await self._ask(CheckSiteRunsTask(site, str(task_id)))
+        return await self._apply_change(change, action, options)
 
     @post("/v1/tasks:{action:pause|resume|cancel|delete}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_CHANGE_WITH_BODY)
@@ -361,7 +341,7 @@ class TaskChanger:
             store.driver.compactor.restore_batch(task_id.slot, task_id.batch)
         reader = store.open_possibly_deleted_task(call.id)
         run_key = f"{reader.id}|{call.key}"
-        for kind in _COMMAND_KINDS.get(call.action, (call.action,)):
+        for kind in (*_COMMAND_KINDS.get(call.action, (call.action,)), CommandSites.kind):
             if user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]):
                 return describe_changed_task(reader, run_key)
         reader = store.open_task(call.id)
@@ -399,6 +379,8 @@ class TaskChanger:
         options, state = call.arguments, reader.get_state()[0]
         commands: list[Command]
         match call.action:
+            case action if options.site or (reader.effective.spec.sites is not None and action not in _SAME_WITH_SITES):
+                commands = _command_sites(reader, call, run_key, self._registry, self._list_connections())
             case action if action in ("discard", "discard-some") or (action, state) == ("cancel", "cancelled"):
                 commands = []
             case "backfill":
@@ -429,6 +411,36 @@ class TaskChanger:
             case _:
                 raise build_refusal(400, "action", f"unknown action {call.action!r}")
         return commands
+
+
+def _command_sites(
+    reader: TaskReader, call: ControlTask, run_key: str, registry: Registry, connections: Mapping[str, ConnectionInfo]
+) -> list[Command]:
+    """List the commands for the sites of a task. A run or a retry at all sites also ends a cancel. Raises Refused."""
+    options, spec, commands = call.arguments, reader.effective.current, list[Command]()
+    if call.action == "cancel" or spec.sites is None:
+        raise build_refusal(409, "at-sites", "only run, pause, resume and retry of a task with `sites` take a site")
+    command = build_site_command(call.action, options)
+    if command.action == "refresh" and not (registry.find_source(spec.source["plugin"]) or Source).replayable:
+        detail = "the source gives each record only once, so the task cannot collect everything again"
+        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+    if command.action == "refresh" and not options.site:  # the sink may follow its connection to another database
+        rebound = msgspec.json.encode(rebind_spec(spec, connections, registry), order="deterministic")
+        commands.append(ReplaceSpec(rebound))
+    if policy := _extract_retry_policy(options):
+        if options.site:
+            raise build_site_refusal("give one site another retry policy", "leave out the site, or the policy")
+        commands.append(ChangeRetryPolicy(policy))
+    if not reader.live_task.recurring:
+        if options.site:
+            raise build_refusal(409, "over", "the task is cancelled; `collect run` starts it again at all sites")
+        commands += [start := StartRun(name_run("run", reader, run_key)), AbandonRun(start.run)]
+    return [*commands, command]
+
+
+def _extract_retry_policy(options: ControlOptions) -> dict[str, Any]:
+    names = ("strategy", "attempts", "delay", "max_delay")
+    return {name: value for name in names if (value := getattr(options, name)) is not None}
 
 
 def _check_replay(reader: TaskReader, registry: Registry) -> None:
@@ -539,8 +551,7 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
     """Change the retry policy if one is given, and retry the last run that did not succeed."""
-    names = ("strategy", "attempts", "delay", "max_delay")
-    policy = {name: value for name in names if (value := getattr(options, name)) is not None}
+    policy = _extract_retry_policy(options)
     commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
     state = reader.get_state()[0]
     runs = [run for run in reader.list_runs() if run.state in ("failed", "cancelled", "partial")]
@@ -653,6 +664,7 @@ def _replace_spec(reader: TaskReader, canonical: bytes, run_key: str, registry: 
     spec, before = decode_spec(canonical), reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
         raise build_refusal(409, "identity", OTHER_IDENTITY)
+    require_same_kind(before, spec)
     if spec == reader.effective.current:
         return []
     starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)

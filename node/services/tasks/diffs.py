@@ -153,6 +153,10 @@ class TaskDiffs:
             reason = "a member of the mesh still runs version 1.0.0; upgrade all nodes first"
         elif comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
+        elif spec.sites is not None:
+            reason = (
+                "its source is at the sites, which no node of this mesh reaches; compare them with your own queries"
+            )
         elif is_companion(spec):
             reason = f"it only compares the task {read_comparison(spec).task}"
         else:

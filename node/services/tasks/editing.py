@@ -15,6 +15,7 @@ from node.api.route import post
 from node.problems import build_refusal
 from node.services.tasks.control import OTHER_IDENTITY, explain_start_over, list_stream_warnings, should_start_over
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
+from node.services.tasks.site_commands import require_same_kind
 from node.services.tasks.submit import TaskSubmits
 from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
@@ -40,6 +41,7 @@ class TaskEdits:
         before, after = msgspec.convert(current.spec, TaskSpec), decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
             raise build_refusal(409, "identity", OTHER_IDENTITY)
+        require_same_kind(before, after)
         async with self._submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
@@ -60,7 +62,7 @@ class TaskEdits:
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:
-        if task.run is None:
+        if task.run is None and before.sites is None:
             return []
         if should_start_over(before, after, self._registry, legacy=task.legacy):
             return [explain_start_over(after, self._registry)]

@@ -23,6 +23,7 @@ from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
+from node.services.tasks.site_commands import build_site_refusal
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
 from plugins.registry import Registry
 from state.facts import StreamPlan
@@ -57,6 +58,8 @@ class TaskExports:
     ) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
         placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
+        if "sites" in placement.task.spec:
+            raise build_site_refusal("export its records as one file", "read the sink directly")
         return await respond_stream(request, stream_export(self._registry, placement, self._fetch_piece, stream), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:

@@ -26,6 +26,7 @@ from node.service import ServiceHost
 from node.services.tasks.control import explain_start_over, should_start_over
 from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
+from node.services.tasks.site_commands import build_site_refusal
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
 from node.spec.check import CheckedSpec
 from node.spec.effective import compute_lower_bound, find_ranges_to_collect
@@ -93,7 +94,7 @@ class TaskPreviews:
                 plan.streams = existing.streams
                 collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
             self._compare_with_existing_task(plan, existing, spec, force=force)
-        elif spec.schedule is not None:
+        elif spec.schedule is not None and spec.sites is None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
         if plan.does in ("create", "run"):
             _add_run_extent(plan, spec, collected, has_cursors=any(stream.name for stream in plan.streams))
@@ -145,6 +146,8 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         first, quotas = specs[0], self._host.quotas
+        if first.spec.sites is not None:
+            raise build_site_refusal("read its source", "remove `sites` from the file, and try it at one of the sites")
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
         quotas.reserve_tasks(first.tenant, 0)

@@ -68,7 +68,8 @@ class TaskRoots:
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
     """List the root paths that the spec's plugins touch, as the plugins say."""
     all_paths: list[str] = []
-    for role, sections in (("source", [spec.source]), ("sink", spec.sink), ("transform", list_all_transforms(spec))):
+    tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
+    for role, sections in tables.items() if spec.sites is None else [("sink", spec.sink)]:
         for section in sections:
             plugin = registry.find_plugin(KINDS[role], str(section["plugin"]))
             if plugin is not None and plugin.list_paths is not Plugin.list_paths:

@@ -71,7 +71,7 @@ class TaskService(Service):
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(host.registry),
-            TaskControls(replicas, self.submits, self.lists, releases),
+            TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local),
             releases,
             TaskEdits(replicas, self.submits, host.registry),
             TaskStreams(replicas, store, host.registry),

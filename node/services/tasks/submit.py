@@ -39,7 +39,7 @@ from node.spec.stream_rules import is_allowed_if_legacy
 from node.spec.versions import find_placeholders, list_new_features
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import hash_task_name
-from state.commands import AbandonRun, Command, ReplaceSpec, StartRun, Undelete
+from state.commands import AbandonRun, Command, CommandSites, ReplaceSpec, StartRun, Undelete
 from state.entries import TaskGroup
 
 Durability = Annotated[
@@ -466,8 +466,11 @@ class TaskCreator:
         elif anew or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew), protocol=self._core.protocol))
         start = StartRun(name_run("submit", reader, key), force=force)
-        # With `after`, the request only ends a cancel. The run is left to the upstream tasks.
-        return [*commands, start, AbandonRun(start.run)] if submitted.after else [*commands, start]
+        if submitted.sites is not None and not deleted:
+            commands.append(CommandSites("run"))
+        # With `after` or `sites`, the request only ends a cancel. The run is left to the upstream tasks or the sites.
+        is_left = submitted.after or submitted.sites is not None
+        return [*commands, start, AbandonRun(start.run)] if is_left else [*commands, start]
 
 
 def _refuse_conflict(submission: Submission) -> Refused:

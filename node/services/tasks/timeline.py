@@ -12,6 +12,7 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.spec.effective import apply_spec_changes
 from node.spec.problems import diff_specs
 from state import merge
+from state.commands import Command, CommandSites, decode_command
 
 MAX_ENTRIES = 200
 PLUGIN_SECTIONS = ("/source", "/sink", "/transform")
@@ -65,10 +66,18 @@ def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
     for index, command in list(enumerate(commands))[-MAX_ENTRIES:]:
         text = (
             COMMAND_TEXTS.get(command.kind)
+            or _describe_site_command(decode_command(command))
             or _describe_change(get_spec_after(index), get_spec_after(index + 1))
             or command.kind
         )
         yield LogEntry(format_timestamp(command.at_ms), text)
+
+
+def _describe_site_command(command: Command | None) -> str:
+    if not isinstance(command, CommandSites):
+        return ""
+    what = " ".join([command.action, *command.streams])
+    return f"{what} requested at {f'the site {command.site}' if command.site else 'all sites'}"
 
 
 def _describe_change(before: Any, after: Any) -> str:

@@ -23,6 +23,8 @@ POLL_INTERVAL = 1.0
 """Seconds between two readings of the upstream tasks."""
 MAX_READS_PER_SECOND = 50
 """A node that has more upstream tasks to read than this reads each of them less often."""
+AT_SITES = "runs at sites"
+"""The status of an upstream task with `sites`. It has no runs in this mesh, so it never starts another task."""
 
 TasksByName = dict[str, list[UpstreamTask]]
 """A name in `after` -> the task of that name, or the tasks of its `sinks`. Empty if there is none."""
@@ -54,6 +56,8 @@ class UpstreamReader:
             edges |= {checked.name or "": after for checked in specs}
             if cycle := describe_cycle(edges, specs[0].name or ""):
                 raise build_validation_error([ProblemItem(pointer="/after", message=cycle, remedy="remove one link")])
+            if problem := _explain_site_tasks(after, known):
+                raise build_validation_error([ProblemItem(pointer="/after", message=problem)])
             yield [_describe_missing_task(name) for name in after if not known[name]]
 
     async def watch_upstream_tasks(self) -> None:
@@ -78,7 +82,8 @@ class UpstreamReader:
         try:
             answers = [await self._read_named_tasks(task.tenant, other, known) for other in after]
             missing = (_describe_missing_task(other) for other in after if not known[other])
-            state = UpstreamState(after, [upstream for tasks in answers for upstream in tasks], "; ".join(missing))
+            problem = "; ".join(missing) or _explain_site_tasks(after, known)
+            state = UpstreamState(after, [upstream for tasks in answers for upstream in tasks], problem)
             if state == task.upstream:
                 return state
             edges = await self._read_ancestors(task.tenant, after, known)
@@ -112,6 +117,8 @@ class UpstreamReader:
         state, last_run = reader.get_state()[0], reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
         name, after = reader.group.name or "", reader.effective.spec.after
+        if reader.effective.spec.sites is not None:
+            return UpstreamTask(name, after, AT_SITES)
         for run, fact in list_current_runs(reader.group, reader.facts):
             if fact is not None and fact.state == "succeeded":
                 return UpstreamTask(name, after, status, run, fact.finished_ms)
@@ -122,6 +129,11 @@ class UpstreamReader:
 
 def _is_waiting(task: LiveTask) -> bool:
     return task.run is None and not task.desired.paused
+
+
+def _explain_site_tasks(after: Iterable[str], known: TasksByName) -> str:
+    names = ", ".join(task.name for name in after for task in known[name] if task.status == AT_SITES)
+    return names and f"{names} runs at sites, so no run of it ever ends in this mesh; use a schedule instead of `after`"
 
 
 def _describe_missing_task(name: str) -> str:

@@ -1,0 +1,273 @@
+"""Keeps a copy of all tasks with `sites` on every node, and derives the assignments of a site from it.
+
+The steward of such a task announces each change in a shared record, a `TaskNotice`. Every node then fetches the task.
+So no node searches the other tasks, and an idle mesh sends nothing.
+
+A site removes the tasks that are missing from its assignments, so it must never get a list that is incomplete, or older
+than its own. A node withholds the list while it lacks an announced task. Also, a digest begins with the sum of the
+versions behind it, which only rises: a node that has a lower sum than the site has missed an announcement.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+
+from collect_node.plugin import Permanent
+from collect_node.schema.sites import Assignment, SinkTraits
+from collect_node.schema.spec import TaskSpec
+from node.calls import Call, handles
+from node.clock import read_boottime, read_wall_ms
+from node.core.task_view import TaskReader
+from node.execution.remote.traits import describe_sink
+from node.problems import Refused, build_not_found, build_refusal
+from node.runtime.calls import NoAnswer, SlotRouter
+from node.service import ServiceHost
+from node.services.sites.records import SiteRecord, TaskNotice, TaskNotices
+from sharding.ids import TaskId, parse_task_id
+from state import merge
+from state.commands import CommandSites, Delete, Pause, Resume
+
+FETCH_TIMEOUT = 2.0
+"""Seconds that a replica has to answer."""
+SETTLE_TIME = 120.0
+"""Seconds, with all members alive, after which an older state counts as the truth, as after a restore of a backup."""
+_MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_partition"})
+"""The keys of a spec that a site does not get."""
+
+
+class TaskCopy(msgspec.Struct, kw_only=True):
+    """A task with `sites`. `spec`: in its canonical form. `history`: the commands for its sites, oldest first."""
+
+    revision: int
+    commands: int
+    created_ms: int
+    spec: bytes
+    generation: int
+    cancelled: bool
+    history: list[CommandSites]
+
+
+class ReadSiteTask(Call[TaskCopy], name="site-task"):
+    """Any node -> a replica: read a task with `sites`."""
+
+    id: str
+
+
+class AnnounceSiteTasks(Call[list[TaskNotice]], name="site-tasks"):
+    """Any node -> all nodes: announce changes now. Answer: all notices, so that a user sees a change at once."""
+
+
+class SiteTaskEntry:
+    """A task with `sites`, prepared for building assignments. `sink`: None if this node lacks the sink's plugin."""
+
+    def __init__(self, notice: TaskNotice, copy: TaskCopy, host: ServiceHost) -> None:
+        self.notice, self._copy = notice, copy
+        self.id, self.spec = notice.task, msgspec.json.decode(copy.spec, type=TaskSpec)
+        self.name = self.spec.name or self.id
+        self._site_spec = {key: at for key, at in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
+        self.sink: SinkTraits | None = None
+        with contextlib.suppress(Permanent):
+            self.sink = describe_sink(self.spec.sink[0], host.registry)
+        self._by_site = defaultdict[str, list[int]](list)
+        for index, command in enumerate(copy.history):
+            self._by_site[command.site].append(index)
+
+    def is_assigned_to(self, site: SiteRecord) -> bool:
+        return self.spec.tenant == site.tenant and site.matches(self.spec.sites or {})
+
+    def _list_commands(self, site: str) -> list[CommandSites]:
+        return [self._copy.history[index] for index in sorted([*self._by_site[""], *self._by_site.get(site, ())])]
+
+    def is_paused_at(self, site: str) -> bool:
+        """Check the last pause or resume that concerns the site. A cancelled task is paused, and keeps its state."""
+        actions = (command.action for command in reversed(self._list_commands(site)))
+        return self._copy.cancelled or next((at for at in actions if at in ("pause", "resume")), "") == "pause"
+
+    def build_assignment(self, site: str) -> Assignment:
+        assert self.sink is not None
+        commands = self._list_commands(site)
+        counts = Counter(command.action for command in commands)
+        return Assignment(
+            task=self.id,
+            name=self.name,
+            created_ms=self._copy.created_ms,
+            spec=self._site_spec,
+            sink=self.sink,
+            paused=self.is_paused_at(site),
+            generation=self._copy.generation + counts["refresh"],
+            stream_refreshes=dict(Counter(stream for command in commands for stream in command.streams)),
+            runs=counts["run"],
+            retries=counts["retry"],
+            replays=counts["replay"],
+            accepts=counts["accept"],
+        )
+
+
+class _Summary(NamedTuple):
+    """`versions`: the sum of all notices, by tenant. `incomplete`: tenants with a task that is not up to date here."""
+
+    notices: Mapping[bytes, TaskNotice]
+    versions: Counter[str]
+    incomplete: set[str]
+
+
+class TaskCatalog:
+    """`tasks`: by id. A task that cannot be fetched keeps its earlier state here."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host, self._notices = host, host.get_shared_records(TaskNotices)
+        self._routes, self._refreshing = SlotRouter(host.core), asyncio.Lock()
+        self.tasks: dict[str, SiteTaskEntry] = {}
+        self._summary = _Summary({}, Counter(), set())
+        self._hashes: dict[str, tuple[tuple[str, int, int], str]] = {}
+        self._behind_since: dict[str, float] = {}
+
+    def list_tasks(self, site: SiteRecord) -> list[SiteTaskEntry]:
+        return [task for task in self.tasks.values() if task.is_assigned_to(site)]
+
+    def is_complete(self, tenant: str) -> bool:
+        """Check whether this node has the announced state of all tasks of a tenant."""
+        return self._summary.notices == self._notices.by_key and tenant not in self._summary.incomplete
+
+    def choose_assignments(self, site: SiteRecord, digest: str) -> tuple[list[Assignment] | None, str]:
+        """Return the assignments and their digest, for a site that has `digest`. None: it should keep its own."""
+        version = self._summary.versions[site.tenant] + site.labels_version
+        known_version, _, known_hash = digest.partition("-")
+        is_behind = known_version.isdecimal() and len(known_version) < 20 and int(known_version) > version
+        if site.tenant in self._summary.incomplete or self._should_wait(f"site {site.name}", is_behind=is_behind):
+            return None, digest
+        key = (site.tenant, version, site.labels_version)
+        if self._hashes.get(site.name) == (key, known_hash):
+            return None, f"{version}-{known_hash}"
+        assignments = [task.build_assignment(site.name) for task in sorted(self.list_tasks(site), key=lambda at: at.id)]
+        current = hashlib.blake2b(msgspec.json.encode(assignments, order="deterministic"), digest_size=12).hexdigest()
+        self._hashes[site.name] = key, current
+        return None if current == known_hash else assignments, f"{version}-{current}"
+
+    def _should_wait(self, subject: str, *, is_behind: bool) -> bool:
+        """Check whether this node may still catch up with what others know about a site or a task."""
+        if not is_behind or self._host.list_dead_nodes():
+            self._behind_since.pop(subject, None)
+            return is_behind
+        return read_boottime() - self._behind_since.setdefault(subject, read_boottime()) < SETTLE_TIME
+
+    # ---- on every node
+
+    async def refresh(self) -> None:
+        """Fetch the tasks whose notices have changed."""
+        async with self._refreshing:
+            notices = self._notices.by_key
+            if notices is self._summary.notices and not self._summary.incomplete:
+                return
+            wanted = [notice for notice in notices.values() if not notice.ended]
+            entries = await asyncio.gather(*map(self._fetch_task, wanted))
+            self.tasks = {entry.id: entry for entry in entries if entry is not None}
+            incomplete = {
+                notice.tenant
+                for notice, entry in zip(wanted, entries, strict=True)
+                if entry is None or entry.notice != notice or entry.sink is None
+            }
+            self._summary = _Summary(notices, Counter(), incomplete)
+            self._hashes.clear()
+            for notice in notices.values():
+                self._summary.versions[notice.tenant] += notice.version
+
+    async def catch_up(self) -> None:
+        """Fetch even the changes that the stewards have not announced yet."""
+        answers = await self._host.ask_live_nodes(AnnounceSiteTasks())
+        notices = {notice for answer in answers.values() for notice in answer or ()}
+        if news := [at for at in notices if (known := self._notices.get(at.key)) is None or known.merge(at) != known]:
+            await self._host.share_records(self._notices, *news)
+        await self.refresh()
+
+    async def _fetch_task(self, notice: TaskNotice) -> SiteTaskEntry | None:
+        known, task_id = self.tasks.get(notice.task), parse_task_id(notice.task)
+        if task_id is None or (known is not None and known.notice == notice):
+            return known
+        for node in self._routes.list_replicas(task_id.slot):
+            with contextlib.suppress(NoAnswer, Refused):
+                copy = await self._host.rpc.call_node(node, ReadSiteTask(notice.task), timeout=FETCH_TIMEOUT)
+                if (copy.revision, copy.commands) == (notice.revision, notice.commands):
+                    return SiteTaskEntry(notice, copy, self._host)
+        return known
+
+    async def find_task(self, site: SiteRecord, task_id: str) -> SiteTaskEntry:
+        """Find a task of a site. Raises Refused: 404 if it is not assigned, or 503 if this node cannot tell."""
+        if (task := self.tasks.get(task_id)) is not None and task.is_assigned_to(site):
+            return task
+        if not (self._host.health.is_authoritative and self.is_complete(site.tenant)) or (
+            self._host.list_dead_nodes() and self._notices.get(task_id.encode("utf-8", "replace")) is None
+        ):
+            raise build_refusal(503, "comparing", "this node does not know all tasks yet", retry_after=1.0)
+        raise build_not_found(f"the task {task_id[:64]!r} is not assigned to the site {site.name}")
+
+    # ---- on replicas and stewards
+
+    def _open_task(self, task: TaskId) -> TaskReader | None:
+        try:
+            archived = self._host.driver.compactor.read_archived(task.slot, task.batch)
+            return TaskReader(self._host.core, task, read_wall_ms(), archived)
+        except (KeyError, Refused):
+            return None
+
+    @handles
+    async def _read_task(self, call: ReadSiteTask) -> TaskCopy:
+        reader = self._open_task(task_id) if (task_id := parse_task_id(call.id)) else None
+        if reader is None or reader.effective.spec.sites is None:
+            raise build_not_found(f"there is no task {call.id} with sites")
+        history = []
+        for command in merge.list_commands(reader.facts.commands):
+            if isinstance(command, CommandSites):
+                history.append(command)
+            elif isinstance(command, Pause | Resume | Delete):
+                history.append(CommandSites("pause" if isinstance(command, Pause) else "resume"))
+        return TaskCopy(
+            revision=reader.desired.revision,
+            commands=len(reader.facts.commands),
+            created_ms=reader.group.created_ms,
+            spec=msgspec.json.encode(reader.effective.current, order="deterministic"),
+            generation=reader.effective.generation,
+            cancelled=not reader.live_task.recurring,
+            history=history,
+        )
+
+    @handles
+    async def _announce_now(self, _: AnnounceSiteTasks) -> list[TaskNotice]:
+        await self.announce_changes()
+        return list(self._notices.by_key.values())
+
+    async def announce_changes(self) -> None:
+        """Announce the changes of the tasks that this node stewards. Raises Refused if it cannot save them."""
+        core, scheduler = self._host.core, self._host.core.scheduler
+        ids = {TaskId(*key) for key in scheduler.site_tasks}
+        scheduler.site_tasks.clear()
+        ids.update(task for at in self._notices.by_key.values() if not at.ended and (task := parse_task_id(at.task)))
+        ids.update(filter(None, map(parse_task_id, self._behind_since)))
+        own = (task for task in ids if core.find_steward(task.slot) == core.me)
+        if notices := list(filter(None, map(self._find_change, own))):
+            await self._host.share_records(self._notices, *notices)
+
+    def _find_change(self, task: TaskId) -> TaskNotice | None:
+        known, reader = self._notices.get(str(task).encode()), self._open_task(task)
+        if reader is not None:
+            ended = reader.desired.deleted or reader.live_task.effective.spec.sites is None
+            state = TaskNotice(
+                str(task), reader.group.tenant, 1, reader.desired.revision, len(reader.facts.commands), ended
+            )
+        elif known is not None:
+            state = msgspec.structs.replace(known, revision=-1, ended=True)
+        else:
+            return None
+        if known is None:
+            return state
+        is_behind = (state.revision, state.commands) < (known.revision, known.commands)
+        if self._should_wait(str(task), is_behind=is_behind):
+            return None
+        if msgspec.structs.replace(state, version=known.version) == known:
+            return None
+        return msgspec.structs.replace(state, version=known.version + 1)

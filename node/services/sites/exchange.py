@@ -1,0 +1,192 @@
+"""The routes with which a site joins, reports, and fetches its assignments.
+
+Only one process may act as a site: the registered instance. A process that names it among its predecessors was started
+from the same disk, and replaces it at once. Any other process is a clone or a restored disk image. It is refused until
+the registered instance is offline. If two nodes register one instance each, the records merge, and one is refused.
+"""
+
+import asyncio
+import contextlib
+import hmac
+import time
+from typing import TypeVar
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import replace
+from structlog import get_logger
+
+from collect_node.schema.sites import (
+    ENROLL_PATH,
+    SYNC_PATH,
+    EnrollAnswer,
+    EnrollRequest,
+    SyncAnswer,
+    SyncRequest,
+)
+from node.api.request import read_body
+from node.api.route import post
+from node.calls import RecordAuditEntry
+from node.clock import read_boottime
+from node.problems import Refused, build_refusal
+from node.security.site_tokens import hash_credential
+from node.service import ServiceHost
+from node.services.sites.catalog import TaskCatalog
+from node.services.sites.directory import (
+    REFUSAL_DELAY,
+    SiteDirectory,
+    build_fenced_error,
+    build_limit_error,
+    build_revoked_error,
+)
+from node.services.sites.records import SiteRecord
+from node.services.sites.settings import MAX_URLS, URLS
+from node.services.sites.sightings import Sighting, Sightings, sanitize_report
+
+MAX_ENROLL_BYTES = 1024
+MAX_DIGEST_LENGTH = 64
+REPORT_COST, REPORT_BURST = 0.05, 2.0
+"""A site may send 20 reports a second, and 40 at once."""
+REPORT_BYTES_PER_SECOND = 512 << 10
+"""Reports are decoded by the node's own process, so they get far less bandwidth than deliveries."""
+START_COST, START_BURST = 5.0, 150.0
+"""A site may register an instance every five seconds, and 30 at once. Each is written to the disks of all members."""
+
+S = TypeVar("S", bound=msgspec.Struct)
+log = get_logger(__name__)
+
+
+def _decode_body(body: bytes, shape: type[S]) -> S:
+    try:
+        return msgspec.json.decode(body, type=shape)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise build_refusal(400, "malformed", f"the body is malformed: {str(error)[:200]}") from None
+
+
+def choose_urls(site: SiteRecord, host: ServiceHost, sightings: Sightings) -> list[str]:
+    """Return the URLs that a site should dial. Each site gets the nodes in another order, which spreads the load."""
+    if given := list(site.urls) or host.settings.get(URLS):
+        return [url.rstrip("/") for url in given]
+    return sorted(sightings.list_node_urls(), key=lambda url: hash_credential(site.name + url))[:MAX_URLS]
+
+
+class SiteExchange:
+    tag = "sites"
+
+    def __init__(self, host: ServiceHost, directory: SiteDirectory, catalog: TaskCatalog, sightings: Sightings) -> None:
+        self._host, self._directory, self._catalog, self._sightings = host, directory, catalog, sightings
+        self._records, self._started = directory.records, read_boottime()
+        self._late: dict[str, str] = {}
+        """Site -> its previous instance, if that was refused once. The request may have been under way."""
+
+    @post(ENROLL_PATH, open=True, body=EnrollRequest, problems=(400, 401, 413, 503))
+    async def enroll_site(self, request: web.Request) -> EnrollAnswer:
+        """Exchange the one-time token of a site for its credential. Only sites use this operation."""
+        try:
+            body = _decode_body(await read_body(request.clone(client_max_size=MAX_ENROLL_BYTES)), EnrollRequest)
+            site, verifier = self._check_token(body)
+        except Refused:
+            await asyncio.sleep(REFUSAL_DELAY)
+            raise
+        if not site.credential:
+            await self._host.share_records(self._records, replace(site, credential=verifier, enrolled=time.time()))
+            site, _ = self._check_token(body)  # another request may have used the token meanwhile
+            await self._record_event(site, "enroll_site", request)
+        return EnrollAnswer(
+            name=site.name, mesh=self._host.mesh_id, urls=choose_urls(site, self._host, self._sightings)
+        )
+
+    def _check_token(self, body: EnrollRequest) -> tuple[SiteRecord, bytes]:
+        """Return the site and the verifier of its credential. Raises Refused."""
+        site, verifier = self._records.find_site(body.name), b""
+        with contextlib.suppress(ValueError):
+            verifier = bytes.fromhex(body.verifier)
+        if len(verifier) != len(hash_credential("")):
+            raise build_refusal(400, "malformed", "verifier must be 64 hexadecimal digits")
+        if site is None or not hmac.compare_digest(site.token, hash_credential(body.secret.lower())):
+            reason = "is not known here: it is for another mesh, or a newer token has replaced it"
+        elif site.revoked:
+            raise build_revoked_error(site)
+        elif site.credential and site.credential != verifier:
+            reason = "was already used, and works only once"
+        elif not site.credential and site.expires <= time.time():
+            reason = "has expired"
+        else:
+            return site, verifier
+        remedy = "get a new one at the main mesh with `collect sites add NAME`"
+        raise build_refusal(401, "site-token", f"the site's token {reason}; {remedy}")
+
+    @post(SYNC_PATH, open=True, body=SyncRequest, problems=(400, 401, 409, 413, 429, 503))
+    async def sync_site(self, request: web.Request) -> SyncAnswer:
+        """Take the report of a site, and return its assignments. It needs the site's credential, not a token."""
+        site, instance = self._directory.identify_instance(request)
+        cost = max(REPORT_COST, (request.content_length or request.client_max_size) / REPORT_BYTES_PER_SECOND)
+        if "Content-Encoding" in request.headers:
+            cost = max(cost, REPORT_BURST / 4)
+        if wait := self._directory.usage[site.name].reports.take(min(cost, REPORT_BURST), REPORT_BURST):
+            await asyncio.sleep(REFUSAL_DELAY)
+            raise build_limit_error(site, "reports too often", wait)
+        body = _decode_body(await read_body(request), SyncRequest)
+        if instance != site.instance:
+            site = await self._register_instance(site, instance, body.previous, request)
+        now, assigned = time.time(), {task.id for task in self._catalog.list_tasks(site)}
+        seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
+        if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
+            seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
+        self._sightings.add(seen)
+        assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])
+        urls = choose_urls(site, self._host, self._sightings)
+        return SyncAnswer(assignments=assignments, digest=digest, urls=urls, interval=self._directory.interval)
+
+    async def _register_instance(
+        self, site: SiteRecord, instance: str, previous: list[str], request: web.Request
+    ) -> SiteRecord:
+        """Make the instance the registered one, and return the new record. Raises Refused."""
+        is_stranger = bool(site.instance) and site.instance not in previous
+        if is_stranger and await self._is_online(site):
+            self._record_refusal(site, instance, request)
+            raise build_fenced_error(site)
+        if wait := self._directory.usage[site.name].starts.take(START_COST, START_BURST):
+            raise build_limit_error(site, "restarts too often", wait)
+        taken_over = int(time.time()) if is_stranger else site.taken_over
+        changed = replace(
+            site, starts=site.starts + 1, instance=instance, predecessor=site.instance, taken_over=taken_over
+        )
+        if self._records.find_site(site.name) == site:
+            await self._host.share_records(self._records, changed)
+        current = self._records.find_site(site.name)
+        if current is None or current.revoked or (current.credential, current.instance) != (site.credential, instance):
+            raise build_refusal(503, "changed", f"the site {site.name} has just changed; try again", retry_after=1.0)
+        if is_stranger:
+            await self._record_event(site, "take_over_site", request)
+        return current
+
+    async def _is_online(self, site: SiteRecord) -> bool:
+        """Check whether any node has recently heard of the site. A node that has just started cannot deny that."""
+
+        def was_seen() -> bool:
+            return time.time() - self._sightings.get(site.name, site.invitation).seen_at < limit
+
+        limit = self._directory.offline_after
+        if was_seen() or read_boottime() - self._started < limit:
+            return True
+        await self._sightings.refresh()
+        return was_seen()
+
+    def _record_refusal(self, site: SiteRecord, instance: str, request: web.Request) -> None:
+        if instance == site.predecessor and self._late.get(site.name) != instance:
+            self._late[site.name] = instance
+            return
+        refusal = Sighting(
+            name=site.name,
+            invitation=site.invitation,
+            refused_at=time.time(),
+            refused_address=request.remote or "",
+            refused_instance=instance,
+        )
+        self._sightings.add(refusal)
+
+    async def _record_event(self, site: SiteRecord, operation: str, request: web.Request) -> None:
+        log.info(operation.replace("_", " "), site=site.name, address=request.remote)
+        with contextlib.suppress(Refused):
+            await self._host.rpc.call_local(RecordAuditEntry(f"site {site.name}", operation, f"/v1/sites/{site.name}"))

@@ -1,0 +1,233 @@
+"""The routes with which users add, read, relabel and revoke sites."""
+
+import secrets
+import time
+from typing import Annotated, Any
+from urllib.parse import urlsplit
+
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import replace
+
+from collect_node.plugin.hosts import is_loopback
+from collect_node.schema.sites import Site, SiteInvitation
+from collect_node.schema.spec import Name
+from gossip.versions import TYPED_PROTOCOL
+from node.api.context import Caller, record_change
+from node.api.request import TenantFilter
+from node.api.response import Reply
+from node.api.route import delete, get, patch, post
+from node.calls import CheckSiteRunsTask, handles
+from node.core.task_view import format_timestamp
+from node.problems import build_not_found, build_parameter_error, build_refusal, build_validation_error
+from node.security.site_tokens import SECRET_LENGTH, SiteToken, hash_credential
+from node.service import ServiceHost
+from node.services.sites.catalog import TaskCatalog
+from node.services.sites.exchange import choose_urls
+from node.services.sites.records import MAX_SITES, Authorities, SiteRecord, SiteRecords, derive_authority
+from node.services.sites.settings import Urls, check_urls
+from node.services.sites.sightings import Sightings
+from node.services.sites.views import SiteViews
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems, find_closest_word
+from node.spec.sites import check_labels
+
+DEFAULT_LIFE, MAX_LIFE = 7 * 86_400, 366 * 86_400
+"""Seconds for which a token is valid."""
+MAX_SITES_PER_TENANT = 2000
+"""Keeps the admin of one tenant from using up the sites of the mesh."""
+MAX_TOKEN_URLS = 5
+"""A site learns the other URLs when it enrolls."""
+_ADMIN: dict[str, Any] = {"role": "admin", "scope": "tenant"}
+
+Life = Annotated[
+    float, Meta(description='Seconds, or text such as "30d".', extra_json_schema={"minimum": 1, "maximum": MAX_LIFE})
+]
+
+
+class SiteBody(RequestBody):
+    """`labels`: they select its tasks. `tenant`: whose tasks it runs. `expires`: the lifetime of the token; by default
+    7 days. `urls`: the HTTPS addresses that it dials, if they are not those of the nodes. `replace`: issue a token
+    although the site has joined, for a new computer; the old one is refused from then on.
+
+    A site that is added again keeps its labels, tenant and URLs, unless you give others.
+    """
+
+    name: Name
+    labels: dict[str, str] | None = None
+    tenant: Name | None = None
+    expires: Life | None = None
+    urls: Urls = []
+    replace: bool = False
+
+
+class LabelsBody(RequestBody):
+    """`labels`: the labels to set; null removes one. Other labels stay."""
+
+    labels: dict[str, str | None]
+
+
+class SiteRoutes:
+    tag = "sites"
+
+    def __init__(self, host: ServiceHost, views: SiteViews, catalog: TaskCatalog, sightings: Sightings) -> None:
+        self._host, self._views, self._catalog, self._sightings = host, views, catalog, sightings
+        self._records, self._authorities = host.get_shared_records(SiteRecords), host.get_shared_records(Authorities)
+
+    @get("/v1/sites", role="viewer", scope="tenant", problems=(404,))
+    async def list_sites(
+        self, request: web.Request, tenant: TenantFilter, *, task: str | None = None, label: str = ""
+    ) -> list[Site]:
+        """List the sites by name, each with the state of its tasks.
+
+        Args:
+            task: List only the sites that run this task, given by name or id, and only that task for each.
+            label: List only the sites that have all these labels: KEY=VALUE, separated by commas.
+
+        """
+        pairs = [pair for text in request.query.getall("label", [label]) for pair in text.split(",") if pair]
+        if wrong := [pair for pair in pairs if "=" not in pair]:
+            raise build_parameter_error("label", "must be KEY=VALUE", value=wrong[0][:64])
+        await (self._views.refresh() if self._records.by_key or task is None else self._catalog.catch_up())
+        ids = None if task is None else self._find_task_ids(task, tenant)
+        sites = self._views.describe_sites(tenant, ids)
+        return [site for site in sites if {f"{key}={value}" for key, value in site.labels.items()}.issuperset(pairs)]
+
+    def _find_task_ids(self, ref: str, tenant: str | None) -> set[str]:
+        """Find a task with `sites`, or the tasks of its `sinks`. Raises Refused 404."""
+        tasks = [task for task in self._catalog.tasks.values() if tenant in (None, task.spec.tenant)]
+        named = [task for task in tasks if ref in (task.name, task.name.partition(".")[0])]
+        matches = [task for task in named if task.spec.tenant == (tenant or "default")] or named
+        if not (matches := matches or [task for task in tasks if "-" in ref and task.id.startswith(ref)]):
+            raise build_not_found(f"there is no task {ref[:64]!r} with `sites` in its task file")
+        return {task.id for task in matches}
+
+    @get("/v1/sites/{name}", role="viewer", scope="tenant", problems=(404,))
+    async def read_site(self, name: str, caller: Caller) -> Site:
+        """Get a site, with the state of its tasks."""
+        self._find_record(name, caller)
+        await self._views.refresh()
+        return self._views.describe_site(self._find_record(name, caller))
+
+    def _find_record(self, name: str, caller: Caller) -> SiteRecord:
+        site = self._records.find_site(name)
+        if site is None or caller.tenant not in (None, site.tenant):
+            names = (other.name for other in self._records.by_key.values() if caller.tenant in (None, other.tenant))
+            near = find_closest_word(name[:64], names)
+            remedy = f"did you mean {near!r}?" if near else "`collect sites list` names them"
+            raise build_not_found(f"there is no site {name[:64]!r}; {remedy}")
+        return site
+
+    @handles
+    async def _check_site_runs_task(self, call: CheckSiteRunsTask) -> None:
+        await self._catalog.catch_up()
+        if (task := self._catalog.tasks.get(call.task)) is None:
+            raise build_not_found("the task has no `sites` in its task file; leave out the site")
+        site = self._find_record(call.site, Caller("", "", task.spec.tenant))
+        if site.revoked or not task.is_assigned_to(site):
+            reason = "it is revoked" if site.revoked else "its labels do not match"
+            raise build_not_found(f"the site {site.name} does not run the task {task.name}: {reason}")
+
+    @post("/v1/sites", status=201, problems=(409, 503), **_ADMIN)
+    async def add_site(self, body: SiteBody, caller: Caller, request: web.Request) -> Reply[SiteInvitation]:
+        """Add a site, or give it a new token. The answer is the only place where the token is ever shown."""
+        _check_site_body(body, caller)
+        self._check_addition(body, caller)
+        if (authority := self._authorities.get(b"")) is None:
+            authority = derive_authority(self._host.ring.current, time.time())
+            await self._host.share_records(self._authorities, authority)
+        await self._sightings.refresh()
+        before, secret = self._check_addition(body, caller), secrets.token_bytes(SECRET_LENGTH)
+        site = _build_record(body, caller, before, secret)
+        if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
+            raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
+        await self._host.share_records(self._records, site)
+        if self._find_record(site.name, caller).token != site.token:
+            raise build_refusal(409, "name-taken", f"another request has just added the site {site.name}")
+        record_change(request, before and _select_audited_fields(before), _select_audited_fields(site))
+        public_key = authority.private_key.public_key().public_bytes_raw()
+        invitation = SiteInvitation(
+            site=self._views.describe_site(site),
+            token=SiteToken(name=site.name, secret=secret, authority=public_key, urls=tuple(urls)).to_text(),
+            expires_at=format_timestamp(site.expires * 1000),
+            urls=urls,
+        )
+        if not site.urls and all(is_loopback(urlsplit(url).hostname or "") for url in urls):
+            invitation.warnings.append("only a site on this host can reach this address; for others, set sites.bind")
+        return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})
+
+    def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:
+        """Return the site that has this name now. Raises Refused if it cannot be added."""
+        if self._host.core.protocol < TYPED_PROTOCOL:
+            remedy = "upgrade all nodes first; `collect cluster` shows their versions"
+            raise build_refusal(409, "version", f"a member of the mesh still runs version 1.0.0; {remedy}")
+        if (site := self._records.find_site(body.name)) is None:
+            count = sum(caller.tenant in (None, other.tenant) for other in self._records.by_key.values())
+            if len(self._records.by_key) >= MAX_SITES or (caller.tenant and count >= MAX_SITES_PER_TENANT):
+                raise build_refusal(409, "too-many-sites", "there are too many sites: reuse the name of a revoked one")
+        elif caller.tenant not in (None, site.tenant):
+            raise build_refusal(409, "name-taken", f"the name {site.name!r} is taken: choose another")
+        elif site.is_active and not body.replace:
+            remedy = f"to move it to a new computer, use `collect sites add {site.name} --replace`"
+            raise build_refusal(409, "name-taken", f"the site {site.name} has joined already; {remedy}")
+        return site
+
+    @patch("/v1/sites/{name}", problems=(404, 503), **_ADMIN)
+    async def relabel_site(self, name: str, body: LabelsBody, caller: Caller, request: web.Request) -> Site:
+        """Set or remove labels of a site. It then starts and stops tasks accordingly."""
+        before, problems = self._find_record(name, caller), SpecProblems()
+        labels = {key: value for key, value in (before.labels | body.labels).items() if value is not None}
+        check_labels(labels, "/labels", problems)
+        if problems.items:
+            raise build_validation_error(problems.items, "the site")
+        return await self._change_site(
+            request, before, replace(before, labels=labels, labels_version=before.labels_version + 1)
+        )
+
+    @delete("/v1/sites/{name}", problems=(404, 503), **_ADMIN)
+    async def revoke_site(self, name: str, caller: Caller, request: web.Request) -> Site:
+        """Revoke a site. All live nodes refuse it within a second. The rows that it has delivered stay."""
+        before = self._find_record(name, caller)
+        return await self._change_site(request, before, replace(before, revoked=True))
+
+    async def _change_site(self, request: web.Request, before: SiteRecord, after: SiteRecord) -> Site:
+        await self._host.share_records(self._records, after)
+        record_change(request, _select_audited_fields(before), _select_audited_fields(after))
+        await self._views.refresh()
+        return self._views.describe_site(self._records.find_site(after.name) or after)
+
+
+def _check_site_body(body: SiteBody, caller: Caller) -> None:
+    problems = SpecProblems()
+    check_labels(body.labels or {}, "/labels", problems)
+    if body.expires is not None and not 1 <= body.expires <= MAX_LIFE:
+        problems.add("/expires", f"must be from 1s to {MAX_LIFE // 86_400}d", value=body.expires)
+    if caller.tenant is not None and body.tenant not in (None, "default", caller.tenant):
+        message = f"your token is for the tenant {caller.tenant!r}"
+        problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
+    try:
+        check_urls(body.urls)
+    except ValueError as error:
+        problems.add("/urls", str(error))
+    if problems.items:
+        raise build_validation_error(problems.items, "the site")
+
+
+def _build_record(body: SiteBody, caller: Caller, before: SiteRecord | None, secret: bytes) -> SiteRecord:
+    now = int(time.time())
+    before = before or SiteRecord(name=body.name, tenant="default", created=now, invitation=0, token=b"", expires=0)
+    return SiteRecord(
+        name=body.name,
+        tenant=caller.tenant or body.tenant or before.tenant,
+        created=before.created,
+        invitation=before.invitation + 1,
+        token=hash_credential(secret.hex()),
+        expires=now + int(body.expires or DEFAULT_LIFE) + 1,
+        urls=tuple(body.urls) or before.urls,
+        labels=body.labels or before.labels,
+        labels_version=before.labels_version + 1,
+    )
+
+
+def _select_audited_fields(site: SiteRecord) -> dict[str, Any]:
+    return {name: getattr(site, name) for name in ("tenant", "labels", "urls", "invitation", "revoked")}

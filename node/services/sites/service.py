@@ -1,0 +1,98 @@
+"""Joins the parts of the service, and keeps them up to date."""
+
+import asyncio
+import math
+from collections.abc import Iterable
+
+from aiohttp import web
+from structlog import get_logger
+
+from collect_node.schema.sites import SITE_PATH
+from node.api.app import create_app
+from node.clock import read_boottime
+from node.problems import Refused, build_not_found
+from node.service import Service, ServiceHost
+from node.services.sites.catalog import TaskCatalog
+from node.services.sites.directory import SiteDirectory
+from node.services.sites.exchange import SiteExchange
+from node.services.sites.listener import SiteListener
+from node.services.sites.records import Authorities, SiteRecords, TaskNotices
+from node.services.sites.routes import SiteRoutes
+from node.services.sites.settings import SETTINGS
+from node.services.sites.sightings import Sightings
+from node.services.sites.views import SiteViews
+
+TASK_INTERVAL = 0.25
+"""Seconds between two checks for changed tasks. They need no message."""
+REPORT_INTERVAL = 15.0
+"""Seconds between two rounds that fetch reports from other nodes, and save them."""
+
+log = get_logger(__name__)
+
+
+class SiteService(Service):
+    tag = "sites"
+    settings = SETTINGS
+    shared_records = (SiteRecords, Authorities, TaskNotices)
+
+    def __init__(self, host: ServiceHost) -> None:
+        super().__init__(host)
+        self._listener = SiteListener(host, self._build_app)
+        self._catalog, self._sightings = catalog, sightings = TaskCatalog(host), Sightings(host, self._listener.open)
+        self.directory = SiteDirectory(host, catalog, sightings)
+        self.views = SiteViews(self.directory, catalog, sightings)
+        self.parts = (
+            catalog,
+            sightings,
+            SiteExchange(host, self.directory, catalog, sightings),
+            SiteRoutes(host, self.views, catalog, sightings),
+        )
+        self.guards, self.response_hooks = (self.directory.admit_request,), (self.directory.finish_request,)
+
+    def _build_app(self) -> web.Application:
+        return create_app(
+            [route for route in self.list_routes() if route.path.startswith(SITE_PATH)],
+            node_id=self.host.core.me,
+            version=self.host.version,
+            guards=(_require_site_path, *self.guards),
+            response_hooks=self.response_hooks,
+        )
+
+    def list_warnings(self) -> Iterable[str]:
+        return filter(None, [self._listener.error])
+
+    async def run(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._follow_tasks())
+                group.create_task(self._follow_reports())
+                if self._listener.certificate is not None:
+                    group.create_task(self._listener.certificate.reload_forever())
+        finally:
+            await self._listener.close()
+            await self._sightings.save()
+
+    async def _follow_tasks(self) -> None:
+        while True:
+            try:
+                await self._catalog.announce_changes()
+            except Refused as refused:
+                log.warning("a change of a task with sites was not saved", error=str(refused))
+            await self._catalog.refresh()
+            await asyncio.sleep(TASK_INTERVAL)
+
+    async def _follow_reports(self) -> None:
+        """Open the port once the mesh has a site. Fetch reports regularly, and when the members change."""
+        last_round, members = -math.inf, None
+        while True:
+            live = self.host.core.ownership.get_live_nodes()
+            if self.directory.records.by_key and (live != members or read_boottime() - last_round > REPORT_INTERVAL):
+                last_round, members = read_boottime(), live
+                await self._sightings.refresh()
+                await self._sightings.save()
+            await asyncio.sleep(1.0)
+
+
+async def _require_site_path(request: web.Request) -> None:
+    if not request.path.startswith(SITE_PATH):
+        raise build_not_found("this port is only for sites; the API has a port of its own")

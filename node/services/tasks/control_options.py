@@ -1,0 +1,41 @@
+"""The arguments of the actions that change a task."""
+
+from typing import Any
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+
+class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The arguments of all actions. Only those that are set are sent."""
+
+    # run: see `RunBody`
+    full_refresh: bool = False
+    accept_sink: bool = False
+    streams: list[str] = []
+    queue: bool = False
+    # retry: see `RetryBody`
+    strategy: str | None = None
+    attempts: int | None = None
+    delay: float | None = None
+    max_delay: float | None = None
+    letters: list[dict[str, Any]] | None = None
+    codes: list[str] | None = None
+    ids: list[str] | None = None
+    dead_letters: bool = False
+    # patch: see `PatchBody`
+    priority: int | UnsetType | None = UNSET
+    limits: dict[str, Any] | UnsetType | None = UNSET
+    retry: dict[str, Any] | UnsetType | None = UNSET
+    # replace: the canonical spec
+    spec: bytes = b""
+    # state: the cursor as JSON; without it the task starts over
+    cursor: bytes | None = None
+    # normal, unusual: see `NormalBody`
+    run: str | UnsetType | None = UNSET
+    # backfill: from and to
+    bounds: tuple[Any, Any] | None = None
+    # discard: with `ids`, selects the dead letters
+    cause: str | None = None
+    # run, pause, resume, retry: limits the action to one site
+    site: str | None = None

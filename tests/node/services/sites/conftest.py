@@ -1,0 +1,3 @@
+from tests.node.running import node
+
+__all__ = ["node"]
