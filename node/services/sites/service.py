@@ -13,6 +13,7 @@ from node.clock import read_boottime
 from node.problems import Refused, build_not_found
 from node.service import Service, ServiceHost
 from node.services.sites.catalog import TaskCatalog
+from node.services.sites.deliveries import DeliveryRoutes
 from node.services.sites.directory import SiteDirectory
 from node.services.sites.exchange import SiteExchange
 from node.services.sites.listener import SiteListener
@@ -45,6 +46,7 @@ class SiteService(Service):
             catalog,
             sightings,
             SiteExchange(host, self.directory, catalog, sightings),
+            DeliveryRoutes(host, self.directory),
             SiteRoutes(host, self.views, catalog, sightings),
         )
         self.guards, self.response_hooks = (self.directory.admit_request,), (self.directory.finish_request,)
