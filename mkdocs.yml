@@ -136,6 +136,7 @@ nav:
           - Security: SECURITY.md
           - Hardening: hardening.md
           - Tenants: tenants.md
+          - Options of a site: site-options.md
           - OpenID Connect: sign-in.md
   - Internals:
       - Developing: developing.md

@@ -9,7 +9,15 @@ import socket
 import sys
 from collections.abc import Callable, Sequence
 
-from node.cli.node_flags import JOIN_VARIABLE, NodeFlags, parse_flags, read_join_token, run_setup, strip_join_token
+from node.cli.node_flags import (
+    JOIN_VARIABLE,
+    UPSTREAM_VARIABLE,
+    NodeFlags,
+    parse_flags,
+    read_join_token,
+    run_setup,
+    strip_join_token,
+)
 from node.cli.startup import announce_start
 from node.config.config import Config, ConfigError, load_config
 
@@ -21,8 +29,9 @@ ROOT_WARNING = (
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 if the node cannot start."""
     flags = parse_flags(sys.argv[1:] if argv is None else argv)
-    if flags.join is not None and argv is None:
-        os.environ[JOIN_VARIABLE] = flags.join
+    tokens = {JOIN_VARIABLE: flags.join, UPSTREAM_VARIABLE: flags.settings.get("upstream.token")}
+    if argv is None and (given := {name: token for name, token in tokens.items() if token is not None}):
+        os.environ.update(given)
         os.execv(sys.executable, strip_join_token(sys.orig_argv))  # noqa: S606 -- this program again
     if flags.init or flags.check or flags.verify or flags.new_key:
         sys.exit(run_setup(flags, os.environ))
@@ -49,6 +58,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     from node.security.join_tokens import BadToken
     from node.security.keys import BadKey
     from node.security.roster import BadRoster
+    from node.services.upstream.startup import prepare_site
     from node.transport.base import CannotBind
     from node.transport.gate import InsecureLibzmq
     from state.storage.log import LogDamaged, UnreadableStorage
@@ -58,6 +68,8 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
         check_open_file_limit()
         token = read_join_token(flags, os.environ)
         os.environ.pop(JOIN_VARIABLE, None)  # the workers need no token
+        os.environ.pop(UPSTREAM_VARIABLE, None)
+        config = prepare_site(config, joins=token is not None)
         return uvloop.run(_serve_until_stopped(config, token, announce_ready, salvage=flags.salvage))
     except refusals as error:
         print(f"collect-node: {error}", file=sys.stderr)

@@ -62,6 +62,7 @@ from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, C, Service, ServiceHost, make_services
 from node.services import SERVICES
+from node.services.upstream.startup import build_policy
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane
@@ -118,6 +119,7 @@ class NodeApp:
         config = self.config
         self._data = DataDirectory(config.node.data_dir)
         stack.callback(self._data.close)
+        self.quotas.assignments = build_policy(config)
         start = await self._found_or_join_mesh(self._data)
         self._registry, self._roots = Registry.from_entry_points(), build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))

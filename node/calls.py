@@ -27,7 +27,7 @@ import msgspec
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from collect_node.schema.tasks import Finding, Task
+from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.problems import build_refusal
 
 R = TypeVar("R")
@@ -110,6 +110,26 @@ class SubmitTaskFile(Call[list[str]], name="create"):
 
     task: Any
     key: str | None
+
+
+class ListAssignedTasks(Call[list[tuple[Task, ErrorEntry | None]]], name="assigned-list"):
+    """Upstream -> tasks: list the tasks that this node runs for its main mesh, each with its current error."""
+
+
+class CreateAssignedTask(Call[Task], name="assigned-create"):
+    """Upstream -> tasks: submit the canonical spec of an assignment."""
+
+    spec: bytes
+    key: str
+
+
+class ChangeAssignedTask(Call[Task], name="assigned-change"):
+    """Upstream -> tasks: change such a task; see `ControlTask`. The `warnings` of the answer are about its source."""
+
+    id: str
+    action: str
+    key: str
+    options: dict[str, Any] = {}
 
 
 class SortedTasks(msgspec.Struct):

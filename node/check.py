@@ -16,6 +16,7 @@ from node.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key
+from node.services.upstream import startup
 
 
 def find_startup_problems(config: Config, join: str | None) -> list[str]:
@@ -27,6 +28,7 @@ def find_startup_problems(config: Config, join: str | None) -> list[str]:
         lambda: http.tls_cert and http.tls_key and load_tls(http.tls_cert, http.tls_key),
         lambda: _require_one_mesh(join, config.mesh.key_file),
         lambda: _require_encryption_keys(config),
+        lambda: config.upstream.token and startup.read_token(config.upstream.token),
     ]
     problems = []
     for check in checks:

@@ -90,6 +90,14 @@ class SourceReleases:
         call = MeasureSlot(str(task.id), task.tenant, spec, owner, slot)
         return await self._host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
+    async def measure_retention(self, task: Task) -> float | None:
+        """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
+        _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
+        key, notes = JobKey(task.id, uuid.uuid4().hex, "measure"), {"retention": None}
+        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, notes=notes, legacy=False)
+        report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
+        return report.notes["retention"] if report.state == "done" else None
+
     def _choose_node(self, full: TaskSpec) -> tuple[NodeId, bytes]:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
         core = self._host.core

@@ -280,6 +280,10 @@ class Source(Plugin[OptionsT]):
         """Ask how much log the server keeps for a task; None if it keeps none. Called like `release`."""
         return None
 
+    async def measure_retention(self) -> float | None:
+        """Ask for how many seconds the server keeps its log of changes, whoever reads it; None if that is unknown."""
+        return None
+
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
         """Return the statements with which a user can do what `release` does. `table`: the task's `[source]`."""

@@ -13,6 +13,7 @@ import msgspec
 from node.config.config import KEYS, ConfigError, load_config, read_example_config
 
 JOIN_VARIABLE = "COLLECT_JOIN"
+UPSTREAM_VARIABLE = "COLLECT_UPSTREAM__TOKEN"
 
 
 class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,10 +52,10 @@ def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:
 
 
 def strip_join_token(command: Sequence[str]) -> list[str]:
-    """Remove `--join TOKEN` from a command line, which all users of the host can see."""
-    words = [word for word in command if not word.startswith("--join=")]
-    if "--join" in words:
-        index = words.index("--join")
+    """Remove `--join TOKEN` and `--upstream TOKEN` from a command line, which all users of the host can see."""
+    words = [word for word in command if not word.startswith(("--join=", "--upstream="))]
+    while flag := next((word for word in words if word in ("--join", "--upstream")), None):
+        index = words.index(flag)
         del words[index : index + 2]
     return words
 

@@ -388,6 +388,75 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = {}
 
 
+class UpstreamConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """Makes this node a site of a main mesh. The tasks of that mesh may use only what is listed here."""
+
+    token: Annotated[
+        str,
+        about(
+            "Join a main mesh as a site, with the token that `collect sites add` prints there. Later starts need no "
+            "token, and a used one does no harm. Unless it has other members or `mesh.bind` is set, a site listens "
+            "only on loopback, and does not search the local network."
+        ),
+        v.make_text_parser(r"[\s\S]*", "a token"),
+        Flag("--upstream", "TOKEN"),
+    ] = ""
+    connections: Annotated[
+        tuple[str, ...],
+        about(
+            "A connection of this site that the tasks of the main mesh may read. Add it with `collect connections "
+            "add`. A task can read all that the connection's user can, so give that user only the rights to do so."
+        ),
+        v.parse_texts,
+        Flag("--allow-connection", "NAME", repeatable=True),
+    ] = ()
+    roots: Annotated[
+        tuple[str, ...], about('Roots whose files they may read, such as ["default"].'), v.parse_texts
+    ] = ()
+    secrets: Annotated[
+        tuple[str, ...], about("Secrets that they may use, for example as the key of a mask."), v.parse_texts
+    ] = ()
+    programs: Annotated[
+        tuple[str, ...],
+        about("Programs and installed connectors that they may run. The main mesh chooses their configuration."),
+        v.parse_texts,
+    ] = ()
+    networks: Annotated[
+        tuple[str, ...],
+        about(
+            'Networks (CIDR) that they may reach by a URL, without a connection. "0.0.0.0/0" allows all that '
+            "[network] allows."
+        ),
+        v.parse_networks,
+    ] = ()
+    buffer_size: Annotated[
+        int,
+        about(
+            "The most disk space for records that wait for delivery. When it is used up, collection waits.",
+            title="size",
+        ),
+        v.parse_positive_size,
+    ] = 10 << 30
+    urls: Annotated[
+        tuple[str, ...],
+        about("The https:// addresses of the main mesh, if this site cannot use those that the mesh names."),
+        v.parse_https_urls,
+    ] = ()
+    proxy: Annotated[
+        str,
+        about(
+            'A proxy for the link, such as "http://user:password@proxy.example.com:3128". By default HTTPS_PROXY and '
+            "NO_PROXY decide."
+        ),
+        v.make_text_parser(r"(https?://[^\s/]+/?)?", "the URL of a proxy, such as http://proxy.example.com:3128"),
+    ] = ""
+    ca_file: Annotated[
+        Path | None,
+        about("More certificate authorities (PEM) to trust on the link. By default `network.ca_file`."),
+        v.parse_ca_file,
+    ] = None
+
+
 class LogConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The log, which goes to standard error."""
 
@@ -416,6 +485,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     network: NetworkConfig
     stores: dict[str, StoreConfig] = {}
     exec: ExecConfig
+    upstream: UpstreamConfig
     log: LogConfig
 
 

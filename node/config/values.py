@@ -216,6 +216,13 @@ def parse_texts(raw: Any, _base: Path) -> tuple[str, ...]:
     return tuple(values)
 
 
+def parse_https_urls(raw: Any, base: Path) -> tuple[str, ...]:
+    urls = parse_texts(raw, base)
+    if not all(re.fullmatch(r"https://[^\s/@?#]+(/[^\s?#]*)?", url) for url in urls):
+        raise ValueError('a list of HTTPS addresses, such as ["https://collect.example.com:8700"]')
+    return urls
+
+
 def parse_networks(raw: Any, base: Path) -> tuple[str, ...]:
     values = parse_texts(raw, base)
     for value in values:

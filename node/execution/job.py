@@ -222,6 +222,8 @@ class JobRun:
     async def _handle_slot(self) -> dict[str, Any]:
         source = await self.plugins.create_source()
         try:
+            if "retention" in self.job.notes:
+                return {"state": "done", "notes": {"retention": await source.measure_retention()}}
             handle = source.release if self.job.key.kind == "release" else source.measure_slot
             size = await handle(self.job.notes["owner"], self.job.notes["slot"])
         finally:

@@ -31,6 +31,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
+from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
@@ -54,9 +55,9 @@ from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_s
 from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
 from node.spec import connections
-from node.spec.effective import has_keys_in_all_sinks
+from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
-from node.spec.tenant_grants import explain_grant, may_use_secret
+from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
 from plugins.registry import PluginRegistry
@@ -141,6 +142,8 @@ class PluginHost:
 
     def isolate_for(self, job: Job) -> "PluginHost":
         """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""
+        if job.policy is None and job.tenant == UPSTREAM:
+            raise Permanent("this node is no longer a site, so it does not run the tasks of a main mesh", code="tenant")
         if job.policy is None or self.sandboxes is None:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
@@ -555,12 +558,37 @@ class JobPlugins:
         self._host.secrets.replace_value(reference["secret"], value)
         return True
 
+    def _apply_site_grants(
+        self, host: PluginHost, table: Mapping[str, Any], connection: connections.Connection | None
+    ) -> tuple[PluginHost, bool]:
+        """Add what the owner of a site allows a task of the main mesh. Also returns whether the plugin stays isolated.
+
+        A program and a third party's driver cannot be confined, but the owner has chosen them.
+        """
+        policy, program = self.job.policy or TenantPolicy(), get_program_name(dict(table))
+        if program is not None:
+            if not may_run_program(policy, program):
+                remedy = explain_grant(UPSTREAM, "programs", program)
+                raise Permanent(f"the site does not allow the program {program!r}; {remedy}", code="permission")
+            return replace(host, programs=self.process_host.programs), False
+        if connection is None:
+            return host, True
+        if not may_use_connection(policy, name := connection.info.name):
+            remedy = explain_grant(UPSTREAM, "connections", name)
+            raise Permanent(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
+        if connection.info.url.startswith(("duckdb:", "sqlite:")):  # the task cannot change the path of the file
+            return replace(host, roots=self.process_host.roots), True
+        return host, not (connection.info.plugin == table["plugin"] == "sqlalchemy")
+
     def _build_context(
         self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget
     ) -> PluginContext:
         host, plugin = self._host, str(table["plugin"])
         if (connection := self.read_connection(table)) is not None:
             host = host.restrict_to(connection)
+        isolated = self.spec.isolated
+        if self.job.tenant == UPSTREAM:
+            host, isolated = self._apply_site_grants(host, table, connection)
         options, secrets = self._resolve_options(plugin_class, table, reserved_keys, connection)
         max_download: int = getattr(host.network, "max_download", MAX_DOWNLOAD)
         return PluginContext(
@@ -574,7 +602,8 @@ class JobPlugins:
             http=host.http,
             network=host.network,
             locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._describe_holder),
-            isolated=self.spec.isolated,
+            isolated=isolated,
+            read_only=self.job.tenant == UPSTREAM,
             secrets=secrets,
             max_download=max_download if self.byte_quota is None else min(max_download, self.byte_quota),
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),

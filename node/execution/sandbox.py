@@ -11,7 +11,7 @@ from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
 from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls
-from node.spec.tenant_grants import explain_grant, list_tenant_folders
+from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules, Route, require_valid_host
 
@@ -34,6 +34,23 @@ class TenantRules(NetworkRules):
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
             raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
+
+
+class AssignmentRules(TenantRules):
+    """At a site, even a public address must lie in one of the networks that its owner has listed."""
+
+    def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
+        super().__init__(node, tenant, networks)
+        self._networks = [ipaddress.ip_network(network) for network in networks]
+
+    def find_block_reason(self, address: str) -> str | None:
+        ip = ipaddress.ip_address(address.partition("%")[0])
+        is_listed = any(ip in network for network in self._networks)
+        return super().find_block_reason(address) or (None if is_listed else "not allowed at this site")
+
+    def find_proxy(self, host: str) -> str | None:
+        """A proxy looks up the address itself, so it is used only if all addresses are allowed."""
+        return super().find_proxy(host) if any(network.prefixlen == 0 for network in self._networks) else None
 
 
 class GrantedRules(NetworkRules):
@@ -125,7 +142,7 @@ class Sandboxes:
     def ensure_sandbox(self, tenant: str, policy: TenantPolicy) -> Sandbox:
         key = tenant, policy.roots, policy.networks
         if key not in self._sandboxes:
-            rules = TenantRules(self._network, tenant, policy.networks)
+            rules = (AssignmentRules if tenant == UPSTREAM else TenantRules)(self._network, tenant, policy.networks)
             self._sandboxes[key] = Sandbox(build_tenant_roots(tenant, policy, self._roots), rules, SessionPool(rules))
         return self._sandboxes[key]
 

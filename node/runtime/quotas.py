@@ -12,6 +12,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.clock import read_boottime
 from node.core.task_view import format_timestamp
 from node.problems import Refused, build_problem
+from node.spec.tenant_grants import UPSTREAM
 
 DAY = 86_400
 BURST_SECONDS = 1.0
@@ -49,6 +50,8 @@ class Quotas:
 
     def __init__(self, clock: Callable[[], float] = read_boottime) -> None:
         self.tenants: Mapping[str, TenantPolicy] = {}
+        self.assignments: TenantPolicy | None = None
+        """On a site: what the tasks of the main mesh may use."""
         self.used: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.submitted = Counter[str]()
         self._clock = clock
@@ -57,7 +60,7 @@ class Quotas:
         """Tenant -> the time at which its rate has paid off all its submits."""
 
     def get_policy(self, tenant: str) -> TenantPolicy | None:
-        return self.tenants.get(tenant)
+        return self.assignments if tenant == UPSTREAM else self.tenants.get(tenant)
 
     def find_exhausted_quota(self, tenant: str) -> QuotaExcess | None:
         """Return the quota that keeps the tenant from collecting anything now, if any."""

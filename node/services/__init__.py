@@ -24,6 +24,7 @@ from node.services.sites.service import SiteService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
+from node.services.upstream.service import UpstreamService
 from node.services.verify.verifier import VerifyService
 from node.services.warming import WarmingService
 
@@ -52,5 +53,6 @@ SERVICES: tuple[type[Service], ...] = (
     MetricsService,
     ThroughputService,
     AlertService,
+    UpstreamService,
     PageService,
 )

@@ -16,6 +16,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     units        parses durations, sizes and rates
     toml         reads a task in TOML
     credentials  finds credentials that a task holds as plain text
+    assignments    what a site accepts of the tasks of its main mesh
     tenant_grants  the folders and secrets that an isolated tenant may use
 
 May import `plugins`, `state`, `collect_node.schema` and `node.problems`.

@@ -44,10 +44,11 @@ from node.spec.sites import check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
 from node.spec.stream_rules import check_streams, is_allowed_if_legacy
 from node.spec.streams import knows_keys
-from node.spec.tenant_grants import DEFAULT, restrict_context
+from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.option_renames import to_stored_spelling
 from plugins.registry import Registry
+from plugins.upstream import BUFFER_PREFIX
 
 S = TypeVar("S", bound=msgspec.Struct)
 EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
@@ -118,6 +119,7 @@ class SpecChecker:
     `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
     `legacy`: the tasks date from version 1.0.0, and keep its rules for several streams.
     `is_mixed`: a node of that version is a member. It must get the specs that it would store, or it sees a change.
+    `assigned`: the tasks come from the main mesh of this site; see `node.spec.assignments`.
     """
 
     def __init__(
@@ -129,11 +131,13 @@ class SpecChecker:
         own: str | None = None,
         legacy: bool = False,
         is_mixed: bool = False,
+        assigned: bool = False,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
         self._previous: SpecCache | None = None
         self._tenants, self._token_tenant = tenants, own
         self._legacy, self._is_mixed = legacy, is_mixed
+        self._assigned = assigned
         self._isolated: dict[str, PluginChecker] = {}
 
     def get_plugin_checker(self, spec: TaskSpec) -> PluginChecker:
@@ -147,6 +151,14 @@ class SpecChecker:
         return self._isolated[spec.tenant]
 
     def _assign_tenant(self, spec: TaskSpec, problems: SpecProblems) -> None:
+        if self._assigned:
+            spec.tenant = UPSTREAM
+        elif UPSTREAM in (spec.tenant, self._token_tenant):
+            message = "is reserved for the tasks that a site gets from its main mesh"
+            problems.add("/tenant", message, value=UPSTREAM, remedy="choose another tenant")
+        elif any(str(table.get("plugin")).startswith(BUFFER_PREFIX) for table in spec.sink):
+            message = "is only for the tasks that a site gets from its main mesh"
+            problems.add("/sink", message, remedy="submit the task there, with `sites`")
         if self._token_tenant is not None:
             if spec.tenant not in (DEFAULT, self._token_tenant):
                 message = f"your token is for the tenant {self._token_tenant!r}"

@@ -25,6 +25,7 @@ from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, Connec
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
 from node.spec.problems import redact_value
+from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
@@ -70,7 +71,7 @@ class Connection(msgspec.Struct, frozen=True):
 
 def make_connection_key(tenant: str, name: str) -> str:
     """Return the name of the secret that holds a connection. No task can refer to a secret with such a name."""
-    return f"{name}@{tenant}"
+    return f"{name}@{DEFAULT if tenant == UPSTREAM else tenant}"
 
 
 def list_connection_keys(spec: TaskSpec) -> list[str]:
@@ -393,7 +394,7 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
     if (scheme := addresses.get_scheme(info.url)) in addresses.DATABASE_FILES:
         bound.pop("engine", None)
         bound = addresses.build_database_file(str(bound["path"]), scheme) | bound
-    for request in _list_requests(bound):
+    for request in list_requests(bound):
         _check_request(request)
     return bound | {"connection_url": f"{info.url}#{info.fingerprint}"}
 
@@ -402,7 +403,7 @@ def _strip_engine(url: str) -> str:
     return url.partition(":")[2] if addresses.get_scheme(url) in addresses.DATABASE_FILES else url
 
 
-def _list_requests(table: PluginTable) -> list[PluginTable]:
+def list_requests(table: PluginTable) -> list[PluginTable]:
     """List the table itself and the `parent` requests of an HTTP source."""
     parents = table.get("parent", [])
     return [table, *(at for at in (parents if isinstance(parents, list) else [parents]) if isinstance(at, dict))]

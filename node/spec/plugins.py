@@ -28,7 +28,7 @@ from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
 from node.spec.streams import knows_keys
-from node.spec.tenant_grants import explain_grant, get_tenant_folder, owns_secret
+from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
 from plugins.option_decoding import (
     HOST_REMEDY,
     OptionErrors,
@@ -231,7 +231,10 @@ class PluginChecker:
         tenant = self.context.tenant
         binding = "" if "program" in given else " --host HOST"  # a program gets no secret that is bound to hosts
         for name in used:
-            if tenant and name not in self.context.secrets and not owns_secret(tenant, name):
+            if tenant == UPSTREAM and name not in self.context.secrets:
+                remedy = f"store it there with `collect secrets set`; {explain_grant(tenant, 'secrets', name[:64])}"
+                problems.add(pointer, f"the site lacks or does not allow the secret {name[:64]!r}", remedy=remedy)
+            elif tenant and name not in self.context.secrets and not owns_secret(tenant, name):
                 problems.add(
                     pointer,
                     f"the tenant {tenant} has no secret {redact_value(name)!r}",
@@ -258,7 +261,7 @@ class PluginChecker:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
 
     def _check_program(self, name: str | None, pointer: str, problems: SpecProblems) -> None:
-        if name is not None and self.context.tenant:
+        if name is not None and self.context.tenant not in (None, UPSTREAM):
             problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="do without it")
         elif name is None or name in self.context.programs:
             return

@@ -2,9 +2,12 @@
 
 Every tenant that an admin has created is isolated, except `default`. The check writes `isolated = true` into its tasks.
 So a node that has not heard of the tenant yet cannot mistake them for tasks that may use everything.
+
+At a site, the tasks of the main mesh belong to the tenant `upstream`. It has no folder and no secrets of its own, and
+reaches no public address. Its policy comes from node.toml, and `secrets` there also names connections and programs.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -14,6 +17,23 @@ from node.spec.model import SpecContext
 
 DEFAULT = "default"
 """The name of a tenant, and of a root."""
+UPSTREAM = "upstream"
+"""The tenant of the tasks that the main mesh has assigned to a site. It uses the connections of `default`."""
+
+
+def list_upstream_grants(
+    secrets: Iterable[str], connections: Iterable[str], programs: Iterable[str]
+) -> tuple[str, ...]:
+    """Return `secrets` for the policy of the tenant `upstream`. No secret has `@` or `:` in its name."""
+    return (*secrets, *(f"{name}@{DEFAULT}" for name in connections), *(f"program:{name}" for name in programs))
+
+
+def may_use_connection(policy: TenantPolicy, name: str) -> bool:
+    return f"{name}@{DEFAULT}" in policy.secrets
+
+
+def may_run_program(policy: TenantPolicy, name: str) -> bool:
+    return f"program:{name}" in policy.secrets
 
 
 def get_tenant_folder(tenant: str) -> str:
@@ -24,13 +44,13 @@ def get_tenant_folder(tenant: str) -> str:
 def list_tenant_folders(tenant: str, policy: TenantPolicy, folders: Mapping[str, str | Path]) -> dict[str, Path]:
     """Map each root of the tenant to its folder. The tenant's own folder replaces the default root."""
     granted = {name: Path(folders[name]) for name in policy.roots if name in folders}
-    if DEFAULT in folders:
+    if DEFAULT in folders and tenant != UPSTREAM:
         granted[DEFAULT] = Path(folders[DEFAULT], get_tenant_folder(tenant))
     return granted
 
 
 def owns_secret(tenant: str, name: str) -> bool:
-    return name.startswith(f"{tenant}.")
+    return name.startswith(f"{tenant}.") and tenant != UPSTREAM
 
 
 def may_use_secret(tenant: str, policy: TenantPolicy, name: str) -> bool:
@@ -51,4 +71,7 @@ def restrict_context(tenant: str, policy: TenantPolicy, context: SpecContext) ->
 
 
 def explain_grant(tenant: str, key: str, value: str) -> str:
+    if tenant == UPSTREAM:
+        flag = f", or starts it with --allow-connection {value}" if key == "connections" else ""
+        return f'to allow it, the owner of the site adds "{value}" to [upstream] {key} in its node.toml{flag}'
     return f"an admin of the mesh allows it with `collect tenant set {tenant} {key}+={value}`"

@@ -112,6 +112,12 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             for name in [self.only_table] if self.only_table else plain:
                 await self._mongo.require_collection(name)
 
+    async def measure_retention(self) -> float | None:
+        """Return the time that the oplog covers now. The user needs the right to read it."""
+        with translate_mongo_errors(self.options):
+            first = await (await self._mongo.get_database()).client.local["oplog.rs"].find_one({}, {"ts": 1})
+        return None if first is None else float(self.context.clock() - first["ts"].time)
+
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         await self.check_connection()
         with translate_mongo_errors(self.options):

@@ -139,6 +139,12 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             "delivered": {table: stored["rows"]} if stored.get("rows") else {},
         }
 
+    async def measure_retention(self) -> float | None:
+        units = {"binlog_expire_logs_seconds": 1, "expire_logs_days": 86_400}
+        async with self.borrow_connection() as db:
+            values = dict(map(tuple, await db.fetch_rows(f"SHOW VARIABLES WHERE Variable_name IN {tuple(units)}")))
+        return next(filter(None, (float(values.get(name, 0)) * unit for name, unit in units.items())), None)
+
     async def acknowledge(self, position: Any) -> None:
         """The server keeps its log for a time, whoever reads it."""
 

@@ -57,6 +57,7 @@ from plugins.sql.shards import (
     plan_incremental_shards,
     plan_shards,
 )
+from plugins.sql.side_effects import require_harmless_query
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
@@ -332,6 +333,8 @@ class SqlSource(Source[SqlSourceOptions]):
         """Describe the query or the tables that the options name. `stream`: only this table of the schema."""
         options, db = self.options, await self._ensure_connected()
         if options.query is not None:
+            if self.context.read_only:
+                await require_harmless_query(db, options.query)
             return [await relation.describe_query(db, options.query, options.key_columns)]
         if options.table is not None:
             return [await relation.describe_table(db, options.schema, options.table, options.key_columns)]

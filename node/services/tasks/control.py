@@ -97,6 +97,7 @@ MAX_CURSOR_BYTES = 256 << 10
 _COMMAND_KINDS = {
     "state": ("replace",),
     "backfill": ("run",),
+    "restart": ("run",),
     "patch": ("priority", "limits", "retry-policy"),
     "retry": ("retry", "letters", "retry-policy"),
 }
@@ -400,6 +401,8 @@ class TaskChanger:
                 commands = [ReplayLetters(name_run("letters", reader, run_key), _choose_letters(reader, options))]
             case "retry":
                 commands = _retry_run(reader, options, run_key)
+            case "restart":  # only for the tasks of a site
+                commands = _restart_task(reader, options, run_key, self._registry, self._list_connections())
             case "patch":
                 commands = list(_patch_spec(options))
             case "replace":
@@ -529,6 +532,30 @@ def _start_run(
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
     return commands + ((_restart_capture(reader, start) if restarts else []) or [start])
+
+
+def _restart_task(
+    reader: TaskReader,
+    options: ControlOptions,
+    run_key: str,
+    registry: Registry,
+    connections: Mapping[str, ConnectionInfo],
+) -> list[Command]:
+    """End all open runs, and start over: with the `streams`, or else with the whole task, and its new `spec` if any."""
+    task, run = reader.live_task, name_run("run", reader, run_key)
+    requests = (request for request in task.list_run_requests() if request.kind != "letters")
+    ends = [AbandonRun(at.run) for at in requests if not (task.has_run_ended(at.run) or task.is_cancelled(at))]
+    if options.streams:
+        _check_refreshed_streams(reader, msgspec.structs.replace(options, full_refresh=True))
+        return [*ends, StartRun(run, streams=tuple(options.streams))]
+    before = reader.effective.current
+    spec = decode_spec(options.spec) if options.spec else rebind_spec(before, connections, registry)
+    refresh = msgspec.structs.replace(
+        _build_next_generation(reader, spec),
+        rescheduled=(spec.schedule, spec.timezone) != (before.schedule, before.timezone),
+        edited=bool(options.spec),
+    )
+    return [refresh, *ends, StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)]
 
 
 def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> None:
@@ -758,16 +785,19 @@ def _set_cursor(
 def _build_reset_command(
     reader: TaskReader, registry: Registry, connections: Mapping[str, ConnectionInfo]
 ) -> ReplaceSpec:
-    """Build the command that starts the task over, whatever its sinks hold. Raises Refused 409.
-
-    Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink.
-    """
-    spec, generation = rebind_spec(reader.effective.current, connections, registry), reader.effective.generation
+    """Build the command that starts the task over, whatever its sinks hold. Raises Refused 409."""
+    spec = rebind_spec(reader.effective.current, connections, registry)
     if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
         detail = "the source gives each record only once, so the task cannot collect everything again"
         raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
     if not _captures_changes(reader, registry):  # its open run is replaced
         _require_idle_task(reader)
+    return _build_next_generation(reader, spec)
+
+
+def _build_next_generation(reader: TaskReader, spec: TaskSpec) -> ReplaceSpec:
+    """Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink."""
+    generation = reader.effective.generation
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
     return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step, protocol=reader.core.protocol)

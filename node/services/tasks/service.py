@@ -10,6 +10,7 @@ from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
+from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.control import TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
@@ -73,6 +74,7 @@ class TaskService(Service):
             TaskTexts(host.registry),
             TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local),
             releases,
+            AssignedTaskCalls(host, replicas, self.submits, self.lists),
             TaskEdits(replicas, self.submits, host.registry),
             TaskStreams(replicas, store, host.registry),
             TaskDiffs(replicas, store, host.registry),

@@ -1,0 +1,308 @@
+"""Keeps a site in step with the main mesh: it enrolls, fetches its assignments, and reports on them.
+
+Two loops run independently, so that the site works without a link. One applies the stored assignments and builds the
+report. The other exchanges the report for new assignments.
+"""
+
+import asyncio
+import contextlib
+import random
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+from structlog import get_logger
+
+from collect_node.schema.sites import (
+    ENROLL_PATH,
+    MAX_PREVIOUS_INSTANCES,
+    SYNC_PATH,
+    Backlog,
+    EnrollAnswer,
+    EnrollRequest,
+    SiteReport,
+    SyncAnswer,
+    SyncRequest,
+    TaskReport,
+)
+from node.clock import read_boottime
+from node.problems import Refused
+from node.security.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
+from node.service import ServiceHost
+from node.services.upstream.link import HttpsLink
+from node.services.upstream.reports import explain_log_risk
+from node.services.upstream.state import Invitation, SiteState, save_state
+from node.services.upstream.tasks import AssignedTasks
+from node.source_slots import SourceReleases
+
+if TYPE_CHECKING:
+    from node.services.upstream.forwarder import Forwarder
+
+log = get_logger(__name__)
+
+ROUND_INTERVAL = 1.0
+"""Seconds between two looks at the local tasks."""
+MIN_SYNC_INTERVAL, MAX_SYNC_INTERVAL = 0.25, 600.0
+MIN_BACKOFF, MAX_BACKOFF = 0.5, 20.0
+"""Seconds between two attempts while the link is down."""
+OUTAGE_SECONDS = 15.0
+"""A shorter outage raises no alert."""
+FULL_SECONDS = 25.0
+"""The buffer counts as full for this long after collection has last waited for room."""
+RETENTION_INTERVAL = 300.0
+_HALTS = ("site-revoked", "site-fenced", "site-unknown")
+
+
+class UpstreamAgent:
+    """Set `forwarder` before `run`."""
+
+    forwarder: "Forwarder"
+
+    def __init__(self, host: ServiceHost, link: HttpsLink, state: SiteState) -> None:
+        self._host, self._link, self._state = host, link, state
+        self._tasks = AssignedTasks(host, state, self._save_state, self.announce_assignments)
+        self._report = SiteReport()
+        self._sync_due, self._round_due, self._has_report = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._sync_lock = asyncio.Lock()
+        self._instance, self._previous = "", list[str]()
+        self._announced: object = None
+        self._outage, self._answered_at = "", read_boottime()
+        self._token_error = self._round_error = ""
+        self._log_risks: dict[str, str] = {}
+        """Local task -> what happens at its source because it does not collect."""
+        self._retentions: dict[str, float | None] = {}
+
+    def _save_state(self) -> None:
+        save_state(self._host.data, self._host.secrets.cipher, self._state)
+
+    def begin_instance(self) -> None:
+        """Choose a new instance id, and save it before the main mesh can see it. Raises OSError."""
+        known = self._state.instances
+        self._previous = [*known[:1], *known[1:][1 - MAX_PREVIOUS_INSTANCES :]]
+        self._instance, self._link.headers = generate_instance(), None
+        self._state.instances = [*self._previous, self._instance]
+        self._save_state()
+
+    async def renew_instance(self) -> None:
+        """Register a new instance, so that a clone with the same one is refused. Deliveries wait until it is done."""
+        async with self._sync_lock:
+            self.begin_instance()
+        self._sync_due.set()
+        with contextlib.suppress(Refused, OSError, msgspec.DecodeError):  # the next attempt reports it
+            await self._sync_once()
+
+    async def refresh_stream(self, task: str, stream: str) -> None:
+        """End the run of a local task, and collect one stream again; "" for all. Raises Refused."""
+        await self._tasks.refresh_stream(task, stream)
+
+    def announce_assignments(self) -> None:
+        """Tell the forwarder which local task belongs to which assignment."""
+        tasks = self._state.tasks
+        current = {
+            assignment.task: (assignment, tasks[assignment.task].id)
+            for assignment in self._state.assignments
+            if assignment.task in tasks
+        }
+        if current != self._announced:
+            self._announced = current
+            self.forwarder.set_assignments(current)
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._apply_forever())
+            group.create_task(self._sync_forever())
+            group.create_task(self._measure_retention_forever())
+
+    # ---- local tasks
+
+    async def _apply_forever(self) -> None:
+        while not self._host.health.is_authoritative:
+            await asyncio.sleep(0.05)
+        while True:
+            self._round_due.clear()
+            try:
+                await self._tasks.apply_assignments()
+                self._round_error = ""
+                await self._update_report()
+            except Exception as error:  # the next round may succeed, and the link must stay up
+                if self._round_error != str(error):
+                    log.exception("the tasks of the main mesh cannot be applied")
+                self._round_error = str(error)
+            self._has_report.set()
+            await _wait_for_event(self._round_due, ROUND_INTERVAL)
+
+    async def _update_report(self) -> None:
+        backlogs, before = await self.forwarder.read_backlogs(), self._report
+        reports = [self._tasks.describe_assignment(assignment) for assignment in self._state.assignments]
+        self._log_risks = {}
+        for report in reports:
+            report.backlog = backlogs.get(report.task) or Backlog()
+            local = self._state.tasks.get(report.task)
+            task = self._tasks.tasks.get(local.id) if local else None
+            is_held = self.is_buffer_full or self._state.halted or report.state == "refused"
+            if (
+                task
+                and is_held
+                and (risk := explain_log_risk(task, self._tasks.find_source(task.id), self._retentions))
+            ):
+                report.warnings.append(risk)
+                self._log_risks[task.id] = risk
+        self._report = SiteReport(
+            version=self._host.version,
+            buffer_bytes=self.forwarder.used_bytes,
+            buffer_limit=self._host.config.upstream.buffer_size,
+            buffer_full_at=self.forwarder.full_at,
+            tasks=reports,
+        )
+        is_newly_full = self._report.buffer_full_at is not None and before.buffer_full_at is None
+        if is_newly_full or [*map(_summarize_report, reports)] != [*map(_summarize_report, before.tasks)]:
+            self._sync_due.set()
+
+    async def _measure_retention_forever(self) -> None:
+        """Ask the sources of the tasks that do not collect how long they keep their logs."""
+        sources, measured_at = SourceReleases(self._host), dict[str, float]()
+        while True:
+            await asyncio.sleep(ROUND_INTERVAL)
+            for task_id in [*self._log_risks]:
+                is_due = task_id not in measured_at or read_boottime() - measured_at[task_id] > RETENTION_INTERVAL
+                if is_due and (task := self._tasks.tasks.get(task_id)) and task.changes and not task.changes.slot:
+                    measured_at[task_id] = read_boottime()
+                    with contextlib.suppress(Refused):
+                        self._retentions[task_id] = await sources.measure_retention(task)
+
+    @property
+    def is_buffer_full(self) -> bool:
+        return self.forwarder.full_at is not None and time.time() - self.forwarder.full_at < FULL_SECONDS
+
+    # ---- the main mesh
+
+    async def _sync_forever(self) -> None:
+        await _wait_for_event(self._has_report, 10.0)
+        backoff = MIN_BACKOFF
+        while True:
+            self._sync_due.clear()
+            try:
+                interval = await self._sync_once()
+            except (Refused, OSError, msgspec.DecodeError) as error:
+                self._record_outage(error)
+                wait = error.retry_after if isinstance(error, Refused) else None
+                await asyncio.sleep((wait or 0) + backoff * random.uniform(0.5, 1))
+                backoff = min(2 * backoff, MAX_BACKOFF)
+            else:
+                backoff = MIN_BACKOFF
+                await asyncio.sleep(MIN_SYNC_INTERVAL)
+                pause = min(interval, MAX_SYNC_INTERVAL) * random.uniform(0.9, 1) - MIN_SYNC_INTERVAL
+                await _wait_for_event(self._sync_due, pause)
+
+    def _record_outage(self, error: Exception) -> None:
+        text = f"its answer is not understood ({error})" if isinstance(error, msgspec.DecodeError) else str(error)
+        if text != self._outage and text not in (self._state.halted, self._token_error):
+            log.warning("no link to the main mesh; the site keeps trying", reason=text)
+        self._outage = text
+
+    async def _sync_once(self) -> float:
+        """Send the report, and store the answer. Returns the seconds until the next one is due."""
+        async with self._sync_lock:
+            state = self._state
+            self._link.urls = self._host.config.upstream.urls or (*state.urls, *state.token_urls)
+            if state.invitation is not None:
+                await self._enroll(state.invitation)
+            headers = build_site_headers(state.credential, self._instance)
+            report = msgspec.structs.replace(self._report, at=time.time())
+            request = SyncRequest(report=report, previous=self._previous, digest=state.digest)
+            try:
+                body = await self._link.post_json(SYNC_PATH, request, headers)
+            except Refused as refused:
+                if refused.problem.type.endswith(_HALTS):
+                    self._halt_site(str(refused))
+                raise
+            answer = msgspec.json.decode(body, type=SyncAnswer)
+            self._store_answer(answer)
+            if self._outage or self._link.headers is None:
+                log.info("connected to the main mesh", site=state.name, url=self._link.url)
+                self._link.headers = headers
+                self.forwarder.on_link_up()
+            self._outage, self._answered_at = "", read_boottime()
+            return answer.interval
+
+    async def _enroll(self, invitation: Invitation) -> None:
+        """Exchange the token. If it is refused, a site that has a credential continues with that."""
+        state, token = self._state, parse_site_token(invitation.token)
+        verifier = hash_credential(invitation.credential).hex()
+        request = EnrollRequest(name=token.name, secret=token.secret.hex(), verifier=verifier)
+        try:
+            answer = msgspec.json.decode(await self._link.post_json(ENROLL_PATH, request, {}), type=EnrollAnswer)
+        except Refused as refused:
+            if refused.problem.status == 401 and self._token_error != str(refused):
+                self._token_error = str(refused)
+                log.error("the main mesh refuses the token of --upstream", reason=self._token_error)
+            if refused.problem.status == 401 and state.credential:
+                state.invitation = None
+                return
+            raise
+        state.credential, state.invitation, state.urls = invitation.credential, None, answer.urls
+        state.tokens.append(hash_credential(invitation.token))
+        self._token_error = ""
+        self._save_state()
+        log.info("joined the main mesh", site=answer.name, mesh=answer.mesh)
+
+    def _halt_site(self, reason: str) -> None:
+        """Stop collecting: the site might take messages or changes that only another one can deliver."""
+        self._link.headers = None
+        if reason != self._state.halted:
+            log.error("the main mesh refuses this site; it stops collecting, and keeps its buffer", reason=reason)
+            self._state.halted = reason
+            self._round_due.set()
+            self._save_state()
+
+    def _store_answer(self, answer: SyncAnswer) -> None:
+        state = self._state
+        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": answer.urls or state.urls}
+        if answer.assignments is not None:
+            changes |= {"assignments": answer.assignments, "digest": answer.digest}
+        if any(getattr(state, name) != value for name, value in changes.items()):
+            save_state(self._host.data, self._host.secrets.cipher, msgspec.structs.replace(state, **changes))
+            for name, value in changes.items():
+                setattr(state, name, value)
+            self._round_due.set()
+
+    # ---- what the site's owner sees
+
+    def list_warnings(self) -> Iterator[str]:
+        state = self._state
+        if self._token_error:
+            yield f"the main mesh refuses the token of --upstream: {self._token_error}"
+        if state.halted:
+            yield f"the main mesh refuses this site, so it has stopped collecting; its buffer is kept: {state.halted}"
+        elif self._outage not in ("", self._token_error) and read_boottime() - self._answered_at > OUTAGE_SECONDS:
+            yield f"this site has no link to the main mesh; it collects into its buffer meanwhile: {self._outage}"
+        if self.is_buffer_full:
+            remedy = "restore the delivery to the main mesh, or raise upstream.buffer_size"
+            yield f"the buffer of this site is full, so collection waits and nothing is dropped; {remedy}"
+        if self._round_error:
+            yield f"the tasks of the main mesh cannot be applied: {self._round_error}"
+        for task in self._tasks.tasks.values():
+            if risk := self._log_risks.get(task.id):
+                yield f"the task {task.name} does not collect, and {risk}"
+        yield from self._tasks.leftovers
+        names = {assignment.task: assignment.name or assignment.task for assignment in state.assignments}
+        for report in self._report.tasks:
+            name = names.get(report.task, report.task)
+            if report.state == "refused":
+                yield f"this site does not run the task {name} of the main mesh: {report.error}"
+            if report.backlog.blocked:
+                yield f"the task {name} cannot deliver to the main mesh: {report.backlog.error}"
+
+
+def _summarize_report(report: TaskReport) -> object:
+    """Return the parts of a report whose change is sent at once. The start and the end of each run are not."""
+    backlog, state = report.backlog, "scheduled" if report.state == "running" else report.state
+    delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None)
+    return report.task, state, report.last_run, report.code, len(report.warnings), bool(report.dead_letters), delivery
+
+
+async def _wait_for_event(event: asyncio.Event, seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()

@@ -1,0 +1,115 @@
+"""Describes a local task for the main mesh, without the values of its records.
+
+Errors often quote the value that caused them, and that value may be one that the task masks. So the text of an error
+leaves the site only if its code says that it is about the setup, such as a connection or a missing table. Of other
+errors, only fixed phrases and the names in the task itself are reported. Warnings of plugins are only counted.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from collect_node.plugin import Source
+from collect_node.plurals import format_count
+from collect_node.schema.sites import TaskReport
+from collect_node.schema.tasks import NO_NODE, QUARANTINED, ErrorEntry, Task
+from node.spec.units import format_duration
+
+_SETUP_CODES = frozenset({
+    "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
+    "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout", "tls",
+    "unreachable",
+})  # fmt: skip
+_LOG_SOURCES = ("postgresql-changes", "mysql-changes")
+"""Their errors with the code "server" list the settings that the server lacks."""
+_PHRASES = re.compile(
+    r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"
+    r"|changes may be lost|has no primary key|database is locked|file is not a database|HTTP [1-5][0-9][0-9]\b"
+)
+_MISSING_NAME = re.compile(
+    r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)) ["']?(?P<name>\w+)"""
+)
+_URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
+"""The path of a request may contain a cursor, or a field of a parent record."""
+_CAUSES = {
+    "dead-letters": "too many records were rejected",
+    "field": "a field is missing or has an unusable value",
+    "nothing-usable": "no record was usable",
+    "program": "a program has failed",
+    "query": "the database has refused the query",
+    "record": "a record was rejected",
+    "records": "the number of records is not as expected",
+    "schema-changed": "the schema of the source has changed",
+    "source-changed": "the source has changed, so the task cannot continue from its position",
+    "source-damaged": "the source is damaged",
+    "value": "a value cannot be read or converted",
+}
+
+
+def redact_error(task: Task, code: str, text: str) -> str:
+    """Return what the main mesh may learn of an error."""
+    spec = msgspec.json.encode(task.spec).decode()
+    if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
+        return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
+    details = list(dict.fromkeys(_PHRASES.findall(text)))
+    if (missing := _MISSING_NAME.search(text)) and re.search(rf"\b{missing['name']}\b", spec):
+        details.append(f"there is no column {missing['name']}")
+    cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
+    return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
+
+
+def _format_command(command: str, task: Task) -> str:
+    return f"`collect {command} {task.name} --tenant {task.tenant}`"
+
+
+def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskReport:
+    """Build the report of a task. `error`: that of its current run, or else of the last one."""
+    report = TaskReport(
+        task=main_id,
+        state=task.state,
+        last_run=task.last_run or "",
+        warnings=list(_list_warnings(task)),
+        dead_letters=task.dead_letters,
+        lag=task.changes.lag_s if task.changes else None,
+    )
+    if error is not None:
+        report.code, report.error = error.code, redact_error(task, error.code, error.reason)
+    elif (task.reason or "").startswith(NO_NODE):
+        report.code, report.error = "no-node", task.reason or ""
+    elif QUARANTINED in (task.reason or "")[: len(QUARANTINED)]:
+        report.code = QUARANTINED
+        report.error = f"it was paused, because it kept hanging or crashing; see {_format_command('why', task)} there"
+    return report
+
+
+def _list_warnings(task: Task) -> Iterator[str]:
+    where = f"see {_format_command('show', task)} at the site"
+    for table in task.changes.tables if task.changes else ():
+        if table.state == "stopped":
+            yield f"the table {table.name} is no longer followed; {where}"
+    if (run := task.run) is not None:
+        if run.warnings:
+            yield f"the last run has {format_count(len(run.warnings), 'warning')}; {where}"
+        if run.records.changed_values:
+            yield f"some values of the last run were not stored exactly; {where}"
+        if run.records.dropped:
+            yield f"the source has left out some records of the last run; {where}"
+
+
+def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, float | None]) -> str:
+    """Say what happens at the source while this task does not collect; "" if it can wait.
+
+    `retentions`: task -> the seconds for which its source keeps its log, if it has said so.
+    """
+    changes, plugin = task.changes, task.spec["source"]["plugin"]
+    if changes is not None and changes.slot:
+        size = "" if changes.retained_bytes is None else f" (now {changes.retained_bytes >> 20:,} MiB)"
+        return f"the log of the source is growing{size} and can fill its disk, because the slot {changes.slot} keeps it"
+    if source.captures_changes and (retention := retentions.get(task.id)) and changes is not None:
+        left = retention - (changes.lag_s or 0)
+        when = f"expire in about {format_duration(left)}" if left > 0 else "may have expired"
+        return f"the source keeps its log for {format_duration(retention)}, so the oldest uncollected changes {when}"
+    if source.captures_changes or plugin == "redis-stream":
+        return "the log of the source may expire or be trimmed before its changes are collected"
+    return "" if source.replayable else "the queue of the source is growing"

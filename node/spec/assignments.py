@@ -1,0 +1,113 @@
+"""Checks a task that the main mesh has assigned to this site, and turns it into a local task.
+
+The main mesh is not trusted. The local task belongs to the isolated tenant `upstream`, whose policy is the section
+`[upstream]` of node.toml. This check explains what is missing; `node.execution` enforces the same policy in each job.
+"""
+
+import copy
+import hashlib
+import re
+from collections.abc import Iterator
+
+import msgspec
+
+from collect_node.schema.access import TenantPolicy
+from collect_node.schema.sites import Assignment
+from collect_node.schema.spec import TASK_NAME, PlacementSpec, PluginTable, TaskSpec
+from collect_node.schema.tasks import ProblemItem
+from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.connections import extract_options, list_requests, make_connection_key
+from node.spec.effective import get_program_name
+from node.spec.model import SpecContext, split_path
+from node.spec.problems import InvalidSpec
+from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
+from plugins.option_decoding import decode_options
+from plugins.registry import Registry
+
+_ASSIGNABLE_KEYS = frozenset({
+    "source", "mode", "priority", "schedule", "timezone", "spread", "overlap", "catch_up", "incremental", "range",
+    "transform", "limits", "retry", "errors", "expect", "streams", "combine_streams", "after",
+})  # fmt: skip
+_IGNORED_KEYS = frozenset({"name", "tenant", "isolated", "on_partition", "sites"})
+"""They describe the task in the main mesh."""
+_METHOD_OVERRIDE = re.compile(r"_method|x-.*method.*", re.IGNORECASE)
+
+
+def derive_local_name(assignment: Assignment) -> str:
+    if re.match(str(TASK_NAME.pattern), assignment.name):
+        return assignment.name
+    return "task-" + hashlib.blake2b(assignment.task.encode(), digest_size=6).hexdigest()
+
+
+def check_assignment(
+    assignment: Assignment,
+    sink: PluginTable,
+    *,
+    placement: PlacementSpec,
+    policy: TenantPolicy,
+    registry: Registry,
+    context: SpecContext,
+) -> CheckedSpec:
+    """Return the local task. Raises InvalidSpec, which names nothing that is not allowed."""
+    table = {key: copy.deepcopy(value) for key, value in assignment.spec.items() if key not in _IGNORED_KEYS}
+    _raise_problems(
+        ProblemItem(pointer=f"/{key[:64]}", message="cannot be used at this site", remedy="remove it, or upgrade it")
+        for key in table.keys() - _ASSIGNABLE_KEYS
+    )
+    if isinstance(source := table.get("source"), dict):
+        source.pop("connection_url", None)
+        _raise_problems(_check_grants(source, policy, context))
+    table |= {"name": derive_local_name(assignment), "sink": [sink], "placement": msgspec.to_builtins(placement)}
+    allowed = {key: info for key, info in context.connections.items() if key in policy.secrets}
+    context = msgspec.structs.replace(context, connections=allowed, nodes=frozenset(placement.nodes))
+    checked = SpecChecker(registry, context, tenants={UPSTREAM: policy}, assigned=True).check_task_object(table)
+    _raise_problems(_check_source(checked.spec, policy, registry, context))
+    return checked
+
+
+def _raise_problems(problems: Iterator[ProblemItem]) -> None:
+    if items := list(problems):
+        raise InvalidSpec(items)
+
+
+def _build_denial(pointer: str, kind: str, name: str) -> ProblemItem:
+    message = f"the site does not allow the {kind} {name[:64]!r}"
+    return ProblemItem(pointer=pointer, message=message, remedy=explain_grant(UPSTREAM, f"{kind}s", name[:64]))
+
+
+def _check_grants(source: PluginTable, policy: TenantPolicy, context: SpecContext) -> Iterator[ProblemItem]:
+    if "connection" in source:
+        name = str(source["connection"])
+        if not may_use_connection(policy, name):
+            yield _build_denial("/source/connection", "connection", name)
+        elif make_connection_key(UPSTREAM, name) not in context.connections:
+            remedy = f"add it at the site with `collect connections add {name} URL`"
+            yield ProblemItem(
+                pointer="/source/connection", message=f"the site has no connection {name!r}", remedy=remedy
+            )
+    if (program := get_program_name(source)) is not None and not may_run_program(policy, program):
+        yield _build_denial("/source/program", "program", program)
+
+
+def _check_source(
+    spec: TaskSpec, policy: TenantPolicy, registry: Registry, context: SpecContext
+) -> Iterator[ProblemItem]:
+    """Check what the options of the source mean, now that they are known to be valid."""
+    source, plugin = spec.source, registry.get_source(spec.source["plugin"])
+    if "connection" not in source:
+        options = decode_options(plugin.Options, extract_options(source))
+        roots = {split_path(path)[0] for path in plugin.list_paths(options)}
+        yield from (_build_denial("/source/path", "root", root) for root in sorted(roots - {*policy.roots}))
+        for root in sorted(roots.intersection(policy.roots) - context.roots.keys()):
+            remedy = f"declare [roots.{root}] in its node.toml"
+            yield ProblemItem(pointer="/source/path", message=f"the site has no root {root!r}", remedy=remedy)
+        is_local = roots or get_program_name(source) or source["plugin"] == "bench"
+        if not (is_local or policy.networks):
+            remedy = f"name a connection of the site instead, or {explain_grant(UPSTREAM, 'networks', 'NETWORK')}"
+            yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)
+    elif source["plugin"] == "http":
+        for request in list_requests(source):
+            names = [*request.get("headers", ()), *request.get("params", ())]
+            if request.get("method", "GET") != "GET" or any(map(_METHOD_OVERRIDE.fullmatch, names)):
+                message = "the connections of a site are read-only, so only GET is allowed"
+                yield ProblemItem(pointer="/source/method", message=message)
