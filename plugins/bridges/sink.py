@@ -19,7 +19,7 @@ from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
-from plugins.owners import name_owner
+from plugins.site_tables import name_main_task
 
 PART_PLACEHOLDER = b"{part}"
 
@@ -88,7 +88,7 @@ class ProgramSink(AppendSink[OptionsT]):
         if locks is None or (self.shard.shard == "0" and not site) or not options.appends:
             return contextlib.nullcontext()
         return locks.hold(
-            f"{options.program}.{name_owner(self.shard.task, site).partition(' ')[0]}", wait=options.timeout
+            f"{options.program}.{name_main_task(self.shard.task)}", wait=options.timeout
         )
 
     async def shutdown(self) -> None:

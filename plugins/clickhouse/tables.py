@@ -37,7 +37,7 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
-from plugins.owners import name_owner
+from plugins.site_tables import name_sites_owner
 
 
 @dataclasses.dataclass
@@ -133,7 +133,7 @@ class TablePreparer:
                 return
 
     async def _claim_for_sites(self, write: StagedWrite, stored: Table | None) -> None:
-        owners, sites = StateStore(self.db, "", write.name), name_owner(self.store.task, self.context.site)
+        owners, sites = StateStore(self.db, "", write.name), name_sites_owner(self.store.task)
         while (owner := await owners.read_state()).identity != sites and stored is None:
             await owners.commit_state(replace(owner, identity=sites))
         if stored is not None and (owner.identity != sites or stored.partitioned_by != SITE):

@@ -46,6 +46,9 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     for field in parse_columns(unify_columns(versions, legacy=False)).schema.fields:
         if field.type == types.NULL and field.name in needed:
             raise Permanent(f"partition: {field.name} has no value yet; name its type in `types`", code="partition")
+        if table.context.site and not _has_plain_names(field):  # it could make the table unreadable for all sites
+            reason = f"the field {field.name!r} has an empty name, or one with a control character"
+            raise Permanent(f"{reason}; rename it with the transform `fields`", code="column")
         if field.name.lower() in fields:
             raise build_case_error(field.name)
         if (old := known.get(field.name)) and old.type == field.type:
@@ -58,6 +61,10 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
         elif field.type != types.NULL:  # such a column appears with its first value
             fields[field.name.lower()] = Field(field.name, field.type)
     return Schema(tuple(fields.values()))
+
+
+def _has_plain_names(field: Field) -> bool:
+    return bool(field.name) and min(field.name) >= " " and all(map(_has_plain_names, field.type.children))
 
 
 def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema: pa.Schema) -> Iterator[pa.Table]:

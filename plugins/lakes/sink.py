@@ -39,7 +39,7 @@ from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
 from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
-from plugins.owners import name_owner
+from plugins.site_tables import name_sites_owner
 from plugins.positions import is_same_position
 from plugins.runs import rank_run
 
@@ -102,7 +102,7 @@ class LakeSink(Sink[OptionsT]):
         if name not in self._tables:
             context = (await self._create_sink(name)).context if name and self._create_sink else self.context
             table = await self.table_class.open(context, name_writer(self._task))
-            table.owner, self._tables[name] = name_owner(self._task, context.site), table
+            table.owner, self._tables[name] = name_sites_owner(self._task), table
         return self._tables[name]
 
     async def _open_task(self, task: str) -> "TablePublisher":

@@ -94,7 +94,7 @@ class ChangeCollections:
 
     async def _claim_for_sites(self, name: str) -> None:
         if self._site and name not in self._claimed:
-            await open_collection(self._database[name], self.context.task, self._site)
+            await open_collection(self._database[name], self.context.task)
             self._claimed.add(name)
 
     # ---- the batches
@@ -313,7 +313,7 @@ class ChangeCollections:
         from pymongo import DeleteMany
 
         if await read_collection_id(hidden) is not None:
-            await open_collection(visible := self._database[name], self.context.task, self._site)
+            await open_collection(visible := self._database[name], self.context.task)
             await self._update_state(name, uuid=await read_collection_id(visible))
             await hidden.aggregate([{"$merge": {"into": name, "whenMatched": "replace"}}])
             async for query in find_replaced(visible, self._site, hidden, "_id", {"found": []}):

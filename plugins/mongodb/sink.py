@@ -130,7 +130,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
             if site and not context.changes:
-                await sites.open_collection(self._target, context.task, site)
+                await sites.open_collection(self._target, context.task)
             if context.changes and (context.mode == "upsert" or not self.context.legacy):
                 await self._open_changes()
             elif self.options.on_delete != "keep":
@@ -260,7 +260,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             if self.context.site:
-                await sites.claim_collection(target, task, self.context.site)
+                await sites.claim_collection(target, task)
             await verify.write_identity(target, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:

@@ -14,7 +14,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import SITE
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.owners import name_owner
+from plugins.site_tables import name_main_task, name_sites_owner
 
 TASKS = f"{INTERNAL_PREFIX}tasks"
 SOURCE_ID = "_source_id"
@@ -36,13 +36,13 @@ def qualify_id(document: dict[str, Any], site: str, key: Sequence[str]) -> dict[
     return {**document, "_id": identity}
 
 
-async def claim_collection(target: Collection, task: str, site: str) -> None:
+async def claim_collection(target: Collection, task: str) -> None:
     """Reserve a collection for the sites of a task. Raises Permanent if anybody else uses it."""
-    tasks, owner = target.database[TASKS], name_owner(task, site)
+    tasks, owner = target.database[TASKS], name_sites_owner(task)
     claim = {"_id": f"{owner} {target.name}"}
     if await tasks.find_one(claim):
         return
-    others = {"collection": target.name, "task": {"$ne": task.rpartition("-")[0]}}
+    others = {"collection": target.name, "task": {"$ne": name_main_task(task)}}
     is_used = await read_collection_id(target) and (await target.find_one({}) or await tasks.find_one(others))
     # Read the claim again: another site may have begun meanwhile.
     if target.name.startswith((INTERNAL_PREFIX, "system.")) or (is_used and not await tasks.find_one(claim)):
@@ -51,9 +51,9 @@ async def claim_collection(target: Collection, task: str, site: str) -> None:
     await tasks.update_one(claim, {"$set": {"task": owner, "collection": target.name}}, upsert=True)
 
 
-async def open_collection(target: Collection, task: str, site: str) -> None:
+async def open_collection(target: Collection, task: str) -> None:
     """Claim a collection, and create it with its index."""
-    await claim_collection(target, task, site)
+    await claim_collection(target, task)
     await target.create_index(SITE)
 
 

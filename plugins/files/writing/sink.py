@@ -86,7 +86,7 @@ from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
-from plugins.owners import name_owner
+from plugins.site_tables import name_sites_owner
 from plugins.positions import is_same_position
 
 SUFFIXES = {
@@ -444,7 +444,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     def _claim_folder(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
         if self._sites_store is not None:
-            self._claim_for_sites(self._sites_store, name_owner(task, self.context.site))
+            self._claim_for_sites(self._sites_store, name_sites_owner(task))
         self._store.make_folder("")
         if self._store.read_file(OWNER_FILE) is None:
             self._refuse_lake_table(self._store)
