@@ -87,9 +87,7 @@ class ProgramSink(AppendSink[OptionsT]):
         locks, options, site = self.context.locks, self.options, self.context.site
         if locks is None or (self.shard.shard == "0" and not site) or not options.appends:
             return contextlib.nullcontext()
-        return locks.hold(
-            f"{options.program}.{name_main_task(self.shard.task)}", wait=options.timeout
-        )
+        return locks.hold(f"{options.program}.{name_main_task(self.shard.task)}", wait=options.timeout)
 
     async def shutdown(self) -> None:
         if self._file is not None:

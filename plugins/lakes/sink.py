@@ -39,9 +39,9 @@ from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
 from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
-from plugins.site_tables import name_sites_owner
 from plugins.positions import is_same_position
 from plugins.runs import rank_run
+from plugins.site_tables import name_sites_owner
 
 if TYPE_CHECKING:
     from plugins.lakes.publishing import TablePublisher

@@ -46,6 +46,7 @@ from collect_node.plugin.values import convert_value
 from plugins.clickhouse.connection import Connection
 from plugins.clickhouse.sink import ClickHouseSink
 from plugins.clickhouse.source import ClickHouseSource
+from plugins.clickhouse.state import StateStore
 from tests.connectors.clickhouse_server import Database
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture
@@ -489,3 +490,18 @@ async def test_sites_leave_a_foreign_table_alone(db: Database, mode: str) -> Non
     with pytest.raises(Permanent, match="sites of this task"):
         await sites.Site(share_table(db), "7", mode).run()
     assert [*map(list, db.read_table())] == [["id"]]
+
+
+@pytest.mark.parametrize("mode", ["append", "replace"])
+async def test_a_site_finishes_its_commit_after_another_has_added_a_column(
+    db: Database, mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = (sites.Site(share_table(db), name, mode) for name in ("007", "berlin"))
+    with monkeypatch.context() as patch:
+        patch.setattr(StateStore, "_finish_transfer", sites.crash)
+        with pytest.raises(InterruptedError):
+            await first.run()
+    await second.run()
+    async with first.open_sink() as sink:
+        assert await sink.verify_published(first.task, accept=False) == ""
+    assert Counter(row["_site"] for row in db.read_table()) == {"007": 6, "berlin": 6}

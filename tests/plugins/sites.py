@@ -169,3 +169,8 @@ async def check_sites(destination: Destination, mode: str) -> list[Site]:
         expected = _count_rows((row for site in sites for row in site.rows), fields)
         assert _count_rows(destination.read(), fields) == expected
     return sites
+
+
+def crash(*_: object) -> None:
+    """Stands for a function before which the node dies."""
+    raise InterruptedError

@@ -14,7 +14,8 @@ from pymongo import MongoClient
 from pymongo.database import Database
 from redis import Redis
 
-from collect_node.plugin import Permanent, Record
+from collect_node.plugin import Batch, Permanent, Record, SinkContext
+from plugins.bridges.singer import TargetSink
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
@@ -22,7 +23,7 @@ from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
 from tests.plugins.buckets import open_place
 from tests.plugins.lakes.formats import FORMATS, Lake
-from tests.plugins.sites import MODES, Destination, Site, check_sites
+from tests.plugins.sites import MODES, Destination, Site, check_sites, crash
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver of MongoDB forgets a socket if its client is closed while it connects."""
@@ -92,6 +93,15 @@ async def test_a_site_widens_a_column_but_cannot_change_its_kind(name: str, tmp_
     assert sorted(lake.read(), key=repr) == sorted([*old.rows, *new.rows], key=repr)
 
 
+@pytest.mark.parametrize("column", ["", "a\0b"])
+async def test_a_site_cannot_make_a_lake_table_unreadable(column: str, tmp_path: Path) -> None:
+    good, bad = (Site(open_lake("delta", tmp_path), name, "append") for name in ("007", "7"))
+    await good.run()
+    with pytest.raises(Permanent, match="control character"):
+        await bad.deliver([Batch("t", [{"id": 1, column: 2, "_site": "7"}], None, None)])
+    await good.run()
+
+
 @pytest.mark.parametrize("name", FORMATS)
 async def test_sites_leave_a_foreign_lake_table_alone(name: str, tmp_path: Path) -> None:
     await Lake(FORMATS[name], tmp_path).load([{"id": 1}])
@@ -135,6 +145,22 @@ async def test_sites_share_a_collection(mode: str, id_field: str, url: str, data
     await check_sites(open_collection(url, database, id_field), mode)
 
 
+async def test_the_next_writer_finishes_the_swap_of_a_site(
+    url: str, database: Database[Record], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = (Site(open_collection(url, database), name, "keyless") for name in ("007", "7"))
+    for site in (first, second):
+        await site.run()
+    with monkeypatch.context() as patch:
+        patch.setattr("plugins.mongodb.mirror.find_replaced", crash)
+        with pytest.raises(InterruptedError):
+            await first.run(4)
+    for _ in range(2):
+        async with first.open_sink() as sink:
+            await sink.open(SinkContext(task=first.task, run=f"s{1:012d}", shard="0", mode="upsert", changes=True))
+    assert [database["t"].count_documents({"_site": site}) for site in ("007", "7")] == [4, 6]
+
+
 async def test_a_site_notices_its_own_loss_in_a_collection(url: str, database: Database[Record]) -> None:
     first, second = (Site(open_collection(url, database), name, "append") for name in ("007", "7"))
     for site in (first, second):
@@ -168,7 +194,15 @@ async def test_sites_leave_a_foreign_collection_alone(
     assert [*database["payroll"].index_information()] == ["_id_"]
 
 
-@pytest.mark.parametrize(("template", "key"), [("{id}", "7:{id}"), ("{_site}:{id}", "7:{id}")])
+async def test_a_site_cannot_give_a_path_to_a_singer_target() -> None:
+    site = Site(Destination(TargetSink, {"program": "target", "appends": True}, list), "7", "append")
+    site.stream = "../other"
+    async with site.open_sink() as sink:
+        with pytest.raises(Permanent, match="for a path"):
+            await sink.write(site.build_batch(site.generate_rows(1)))
+
+
+@pytest.mark.parametrize(("template", "key"), [("{id}", "7:{id}"), ("row:{_site}:{id}", "row:7:{id}")])
 async def test_the_hashes_of_sites_do_not_collide(template: str, key: str, redis: str) -> None:
     with contextlib.closing(Redis.from_url(redis, decode_responses=True)) as untyped:
         client: Any = untyped
