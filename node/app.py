@@ -62,6 +62,7 @@ from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, C, Service, ServiceHost, make_services
 from node.services import SERVICES
+from node.services.tasks.roots import inspect_plugin
 from node.services.upstream.startup import build_policy
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
@@ -464,6 +465,7 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         client_id=lambda: chance.randbits(52),
         sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
         resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
+        inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.batches.take_intact_facts,
         founded=founded,
     )

@@ -8,6 +8,7 @@ destination, `base.read_source` does the work.
 """
 
 from collections.abc import Iterable, Sequence
+from hashlib import blake2b
 from typing import Any, Literal
 
 import msgspec
@@ -113,7 +114,7 @@ class Repair(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def digest_rows(batches: Iterable[Batch]) -> int:
-    """Return a digest of records that ignores their order, and nulls. It is valid only within this process."""
+    """Return a digest of records that ignores their order, and nulls."""
     records = (record for batch in batches for record in batch.records)
     filled = ({name: value for name, value in record.items() if value is not None} for record in records)
-    return sum(hash(to_json(to_json_value(record))) for record in filled)
+    return sum(int.from_bytes(blake2b(to_json(to_json_value(record)), digest_size=8).digest()) for record in filled)

@@ -42,8 +42,8 @@ PluginTable = dict[str, Any]
 SinkTables = Annotated[
     list[PluginTable],
     about(
-        "Where the records go: `plugin`, its options, and for some plugins `key` and `mode`. One table, or a "
-        "list of tables. Required, unless there are `sinks`.",
+        "Where the records go: `plugin`, its options, for some plugins `key` and `mode`, and optionally its own "
+        "`placement`. One table, or a list of tables. Required, unless there are `sinks`.",
         [{"plugin": "jsonl", "path": "out/sales"}],
         max_length=MAX_SINKS,
         extra_json_schema={"type": ["object", "array"]},
@@ -168,7 +168,11 @@ class Retry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class PlacementSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Which nodes may run the task. By default every node that has its plugins, secrets and folders."""
+    """Which nodes may run the task. By default every node that has its plugins, secrets and folders.
+
+    `[source]` and each `[sink]` can have a `placement` with the same keys, which replaces this one for them. If no node
+    can run both, the records travel between two nodes.
+    """
 
     region: Annotated[Region | None, about("Keep the task in this region and run it there.", "eu")] = None
     zone: Annotated[str | None, about("Only nodes in this zone.", "rack-2")] = None
@@ -264,7 +268,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     source: Annotated[
         PluginTable,
         about(
-            "Where the records come from: `plugin`, and the options of that plugin.",
+            "Where the records come from: `plugin`, the options of that plugin, and optionally its own `placement`.",
             {"plugin": "csv", "path": "sales.csv"},
         ),
     ]

@@ -22,6 +22,7 @@ from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
 from node.core.scheduling.executor import Credit, Executor
+from node.core.scheduling.sides import InspectPlugin, PluginUse
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
 from node.spec.effective import validate_fact
@@ -74,6 +75,7 @@ class Core:
         client_id: Callable[[], int],
         sharded: Callable[[str], bool],
         resumes: Callable[[str], bool] = lambda _: False,
+        inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
     ) -> None:
@@ -116,6 +118,7 @@ class Core:
             executor=self.executor,
             slot_leases=self.leases.slot_leases,
         )
+        self.steward.leasing.inspect_plugin = inspect_plugin
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self._read_archived = load_archived

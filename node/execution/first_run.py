@@ -41,6 +41,8 @@ def may_commit_first_run(plugins: JobPlugins) -> bool:
         return False
     if job.mode != "full" or job.attempt > 1 or job.generation or job.origin or job.resume is not None or job.letters:
         return False
+    if job.sink_nodes:
+        return False
     sink, source = plugins.registry.get_sink(str(spec.sink[0]["plugin"])), plugins.registry.get_source(plugins.source)
     rereadable = source.replayable and source.acknowledge is Source.acknowledge
     return rereadable and spec.sink[0].get("mode") in sink.first_run_modes

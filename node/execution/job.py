@@ -3,7 +3,7 @@
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
-"receive" stores what a site delivers. These belong to no run.
+"receive" stores what a site delivers, and "serve" runs a sink for a job on another node. These belong to no run.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -77,7 +77,7 @@ class JobRun:
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
         self._started = self._host.monotonic()
-        timeout = plugins.spec.limits.timeout
+        timeout = None if self.job.key.kind == "serve" else plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
         self.ran_without_waiting = False
@@ -163,6 +163,8 @@ class JobRun:
                 self._step = f"sink {self.plugins.spec.sink[0]['plugin']}"
                 await Receiver(self.plugins, self.control).receive_deliveries()
                 return {"state": "done"}
+            case "serve":
+                return await self._serve_sink()
             case "erase":
                 return {"state": "done", "notes": await self._erase_records()}
             case "release" | "measure":
@@ -182,6 +184,15 @@ class JobRun:
             return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
         finally:
             self._step = job.step
+
+    async def _serve_sink(self) -> dict[str, Any]:
+        from node.execution.remote.sink_server import SinkServer
+
+        def describe_error(error: Exception) -> dict[str, Any]:
+            return build_failure_fields(error, "", self.plugins, self._host)
+
+        await SinkServer(self.plugins, self.control, describe_error).serve_requests()
+        return {"state": "stopped" if self.control.stop_reason else "done"}
 
     async def _run_steps(self) -> dict[str, Any]:
         steps = StepRunner(self.plugins, self._emit)
@@ -209,7 +220,7 @@ class JobRun:
         """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
         with contextlib.suppress(CollectError, TimeoutError):
             for index in range(len(self.plugins.spec.sink)):
-                self.plugins.prepare_sink(index)
+                self.plugins.read_sink_options(index)
             if self.plugins.prepare_source()[0].warm_up is Source.warm_up:
                 return
             source = await self.plugins.create_source()

@@ -391,8 +391,8 @@ def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str,
     labels = {name: state.plan.label for name, state in plugins.job.stream_states.items()}
     taken = {name.casefold() for name in labels}
     for name in sorted(set(names) - labels.keys(), reverse=True):  # the name in lower case comes first
-        sinks = map(plugins.prepare_sink, range(len(plugins.spec.sink)))
-        collides = name.casefold() in taken and not all(sink.is_case_sensitive(given.options) for sink, given in sinks)
+        sinks = map(plugins.read_sink_options, range(len(plugins.spec.sink)))
+        collides = name.casefold() in taken and not all(sink.is_case_sensitive(options) for sink, options in sinks)
         labels[name] = f"{name}_{streams.hash_stream_name(name)}" if collides else ""
         taken.add(name.casefold())
     return labels

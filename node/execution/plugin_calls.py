@@ -188,12 +188,14 @@ class OpenSession(Call[str], name="session.open"):
     """Start a job of the `UNLEASED_KINDS` on a node that can run the sinks of its spec. Answer: the id of the session.
 
     `roots`, `origin`: see `TaskRequirements`. `owner`: the site that alone may use the session.
+    `node`: start the job there, because a steward has already chosen.
     """
 
     job: Job
     roots: dict[str, str] = {}
     origin: str = ""
     owner: str = ""
+    node: str = ""
 
 
 class SessionOutput(msgspec.Struct, array_like=True):

@@ -59,7 +59,14 @@ from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
-from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
+from plugins.option_decoding import (
+    HOST_REMEDY,
+    OptionErrors,
+    check_recipients,
+    decode_options,
+    list_recipients,
+    resolve_options,
+)
 from plugins.registry import PluginRegistry
 from plugins.upstream import BUFFER_PREFIX
 from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
@@ -73,7 +80,7 @@ _UNLIMITED = Unlimited()
 _PLANNED = ("plan", "shard")
 _NO_CHANGES = ChangeContext()
 _SINGLE_SHARD = ShardPlan(key="0")
-_RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin"}
+_RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin", "placement"}
 _RESERVED_SINK_KEYS = _RESERVED_KEYS | {"key", "mode"}
 _MAX_BATCH_SECONDS = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
@@ -218,7 +225,15 @@ class JobPlugins:
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
 
+    def is_sink_remote(self, index: int) -> bool:
+        return any(self.job.sink_nodes[index : index + 1])
+
     async def create_sink(self, index: int) -> Sink:
+        if self.job.sink_nodes and self.is_sink_remote(index):
+            from node.execution.remote.remote_sink import connect_sink
+
+            assert self._host.ask is not None
+            return await connect_sink(self._host.ask, self.job, index, self._add_notices)
         table = self.spec.sink[index]
         if self.writes_to_buffer:
             return BufferSink(self.job, self._host.ask, table)
@@ -250,6 +265,15 @@ class JobPlugins:
 
     def prepare_sink(self, index: int) -> tuple[type[Sink], PluginContext]:
         return self._prepare_sink_table(self.spec.sink[index])
+
+    def read_sink_options(self, index: int) -> tuple[type[Sink], Any]:
+        """Return the class and the options of a sink. Those of a remote one lack secrets and connection settings."""
+        if not self.is_sink_remote(index):
+            plugin_class, context = self.prepare_sink(index)
+            return plugin_class, context.options
+        plugin_class = self.registry.get_sink(str((table := self.spec.sink[index])["plugin"]))
+        given = {key: value for key, value in table.items() if key not in _RESERVED_SINK_KEYS}
+        return plugin_class, decode_options(plugin_class.Options, given)
 
     def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
         plugin_class = self._host.registry.get_sink(str(table["plugin"]))
@@ -381,6 +405,12 @@ class JobPlugins:
 
     def warn(self, text: str) -> None:
         self.notices.warnings = merge_schema_changes(self.notices.warnings, (self._mask_notice(text),))
+
+    def _add_notices(self, remote: JobCounts) -> None:
+        notices = self.notices
+        notices.changed = merge_drop_counts(notices.changed, remote.changed)
+        notices.schema_changes = merge_schema_changes(notices.schema_changes, remote.schema_changes)
+        notices.warnings = merge_schema_changes(notices.warnings, remote.warnings)
 
     def take_notices(self) -> JobCounts | None:
         """Return the notices since the last call, if there are any."""

@@ -257,8 +257,8 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         result.fields[name] = _describe_texts(values) if is_text else str(field.type)
     result.columns = {}
     for index, table in enumerate(plugins.spec.sink):
-        sink, context = plugins.prepare_sink(index)
-        chosen = {name: sink.choose_column(context.options, field) for name, field in fields.items()}
+        sink, options = plugins.read_sink_options(index)
+        chosen = {name: sink.choose_column(options, field) for name, field in fields.items()}
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
             label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
             result.columns[label] = columns

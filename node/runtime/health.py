@@ -233,6 +233,14 @@ class NodeHealth:
             root_errors=self.root_errors,
         )
 
+    def find_peer_roots(self) -> dict[str, tuple[bool, str]]:
+        """Return the roots that this node lacks, if all other nodes that have them see the same folder."""
+        views: dict[str, set[tuple[bool, str]]] = {}
+        for facts in self._core.steward.leasing.node_facts.values():
+            for name in facts.roots.keys() - self.roots.keys():
+                views.setdefault(name, set()).add(facts.roots[name])
+        return {name: view for name, (view, *others) in views.items() if view[1] and not others}
+
     def build_spec_context(self) -> SpecContext:
         """Return what the validation of a spec needs to know about this node and the mesh."""
         live = self._core.ownership.get_live_nodes()
@@ -242,7 +250,7 @@ class NodeHealth:
         members = self._core.ownership.members
         regions, voters_in = self._core.ownership.regions.known, self._core.count_voters
         return SpecContext(
-            roots={name: shared for name, (shared, _) in self.roots.items()},
+            roots={name: shared for name, (shared, _) in (self.find_peer_roots() | self.roots).items()},
             folders={name: str(folder) for name, folder in self._roots.folders.items()},
             secrets=frozenset(name for name in present | self._secrets.list_names() if "@" not in name),
             connections=self.list_connections(),

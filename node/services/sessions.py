@@ -46,16 +46,21 @@ MAX_PER_OWNER, MAX_OWNED = 2, 24
 
 
 class StartSession(Call[str], name="session.start"):
-    """The node that has chosen -> the chosen node: start the job. Answer: the id of the session."""
+    """The node that has chosen -> the chosen node: start the job. Answer: the id of the session.
+
+    `caller`: the session ends when this node is lost, so that the sink soon releases its locks.
+    """
 
     job: Job
     owner: str
+    caller: str = ""
 
 
 @dataclass(eq=False)
 class _Session:
     owner: str
     used_at: float
+    caller: str
     input: list[bytes] = field(default_factory=list)
     output: bytearray = field(default_factory=bytearray)
     is_closed: bool = False
@@ -82,6 +87,10 @@ class SessionService(Service):
     @handles
     async def _open_session(self, call: OpenSession) -> str:
         core = self.host.core
+        if call.node:
+            if call.node not in core.ownership.get_live_nodes():
+                raise build_refusal(503, "no-node", "the node that writes to the sink is lost")
+            return await self._call_node(NodeId(call.node), StartSession(call.job, call.owner, core.me))
         needs = derive_sink_requirements(decode_spec(call.job.spec), call.roots, call.origin or core.me)
         objections = core.steward.leasing.explain_node_eligibility(needs)
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
@@ -102,7 +111,7 @@ class SessionService(Service):
         if call.owner:
             await self._wait_for_room(call.owner)
         name = f"{self.host.core.me}-{secrets.token_hex(12)}"
-        self._sessions[name] = session = _Session(call.owner, time.monotonic())
+        self._sessions[name] = session = _Session(call.owner, time.monotonic(), call.caller)
         self._jobs.add(job := asyncio.create_task(self._run_job(name, session, call.job)))
         job.add_done_callback(self._jobs.discard)
         return name
@@ -168,7 +177,8 @@ class SessionService(Service):
         session.output += call.output
         self._notify(session)
         while call.wait and not await self._wait_until(session, lambda: bool(session.input or session.is_closed)):
-            if time.monotonic() - session.used_at > IDLE_TIMEOUT:
+            is_orphan = session.caller and session.caller not in self.host.core.ownership.get_live_nodes()
+            if is_orphan or time.monotonic() - session.used_at > IDLE_TIMEOUT:
                 self._close(session)
         self._notify(session)
         return session.input.pop(0) if call.wait and not session.is_closed else b""

@@ -33,12 +33,12 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.companions import explain_incomparable
-from node.spec.effective import SpecShape, to_legacy_form
+from node.spec.effective import SpecShape, has_placed_sides, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
-from node.spec.rules import check_rules, require_mode_section
+from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.sites import check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
@@ -195,6 +195,7 @@ class SpecChecker:
             or b'"program"' in checked.data
             or checked.spec.steps
             or b'"connection"' in checked.data
+            or has_placed_sides(checked.spec)
         )
         if checked.name is not None or has_references or knows_keys(source_class) or b"{stream}" in checked.data:
             return None
@@ -281,8 +282,25 @@ class SpecChecker:
             _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
         )
 
+    def _check_own_placement(self, spec: TaskSpec, table: PluginTable, pointer: str, problems: SpecProblems) -> bool:
+        """Check the `placement` of the source or a sink. Returns whether that or the task's says where it runs."""
+        if "placement" not in table:
+            return spec.placement != PlacementSpec()
+        pointer += "/placement"
+        if spec.sites is not None and table is spec.source:
+            problems.add(pointer, "the source of a task with 'sites' runs at the sites", remedy="remove it")
+        elif (placement := convert_fields(PlacementSpec, table["placement"], pointer, problems)) is None:
+            return True
+        elif self._plugins.context.has_mesh and not self._plugins.context.as_caller:
+            check_placement(placement, pointer, lambda: self._plugins.context, problems)
+            table["placement"] = msgspec.to_builtins(placement)
+        else:  # `collect try` and `collect copy` run here
+            del table["placement"]
+        return bool(table.get("placement"))
+
     def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
-        placed, plugins = spec.placement != PlacementSpec(), self.get_plugin_checker(spec)
+        placed = self._check_own_placement(spec, spec.source, "/source", problems)
+        plugins = self.get_plugin_checker(spec)
         readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
         source, spec = _check_source(spec, readers, problems, placed=placed)
         steps = _check_transforms(spec, readers, problems, placed=placed)
@@ -292,9 +310,10 @@ class SpecChecker:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
             pointer = "/sink" if single else f"/sink/{index}"
+            is_placed = self._check_own_placement(spec, table, pointer, problems)
             plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
             if not problems.has_error_at(pointer):
-                plugins.check_sink(table, spec.mode, pointer, problems, placed=placed, source=source)
+                plugins.check_sink(table, spec.mode, pointer, problems, placed=is_placed, source=source)
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)

@@ -362,7 +362,7 @@ def _merge_options(stored: dict[str, Any], patch: dict[str, Any]) -> dict[str, A
 
 def extract_options(table: PluginTable) -> PluginTable:
     """Return the options of the plugin in the table of a source."""
-    return {name: value for name, value in table.items() if name != "plugin" and name not in CONNECTION_KEYS}
+    return {name: value for name, value in table.items() if name not in {"plugin", "placement", *CONNECTION_KEYS}}
 
 
 def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:

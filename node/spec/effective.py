@@ -89,9 +89,9 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and not (spec.after or spec.steps)
         and spec.sites is None
         and spec.mode == "full"
-        and spec.placement == PlacementSpec()
         and spec.expect == Expectations()
         and spec.errors.max == ErrorPolicy().max
+        and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
         and b'"connection"' not in text
@@ -174,6 +174,18 @@ def _merge_section(base: Any, changes: dict[str, Any]) -> Any:
     return msgspec.convert(msgspec.to_builtins(base) | changes, type(base))
 
 
+def has_placed_sides(spec: TaskSpec) -> bool:
+    return "placement" in spec.source or any("placement" in sink for sink in spec.sink)
+
+
+def get_placement(spec: TaskSpec, table: PluginTable) -> PlacementSpec:
+    """Return the placement of the source or a sink: its own, or else that of the task."""
+    try:
+        return msgspec.convert(table["placement"], PlacementSpec) if "placement" in table else spec.placement
+    except msgspec.ValidationError:  # only while it is being checked
+        return spec.placement
+
+
 def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
 
@@ -188,6 +200,7 @@ def to_legacy_form(spec: TaskSpec) -> TaskSpec:
 
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
     """Return the options of a plugin, without those that do not affect the result."""
+    table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table
     if plugin is None:
         return table
     options, _ = to_current_spelling(plugin.Options, table)

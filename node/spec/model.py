@@ -17,7 +17,7 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """What a check needs to know about this node and the mesh."""
 
     roots: dict[str, bool]
-    """Roots of this node: name -> whether it is shared."""
+    """Roots of this node, and those that only other nodes have: name -> whether it is shared."""
     folders: dict[str, str] = {}
     """Root name -> absolute path on this node. If given, a submit checks that the source files exist."""
     secrets: frozenset[str]

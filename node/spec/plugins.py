@@ -57,9 +57,9 @@ _SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
 """A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
 RESERVED_KEYS = {
-    "source": CONNECTION_KEYS | {"plugin"},
+    "source": CONNECTION_KEYS | {"plugin", "placement"},
     "transform": frozenset({"plugin"}),
-    "sink": CONNECTION_KEYS | {"plugin", "key", "mode"},
+    "sink": CONNECTION_KEYS | {"plugin", "placement", "key", "mode"},
 }
 _SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite", "duckdb")
 KINDS = {"source": "collector", "sink": "sink", "transform": "transform"}

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import DiffSpec, IncrementalSpec, RangeSpec, TaskSpec
+from collect_node.schema.spec import DiffSpec, IncrementalSpec, PlacementSpec, RangeSpec, TaskSpec
 from node.spec.companions import is_companion_name
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
@@ -39,8 +39,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         _check_incremental(spec.incremental, problems)
     if spec.on_partition == "pause":
         _check_voters(spec, context(), problems)
-    if spec.placement.nodes or spec.placement.region is not None:
-        _check_placement(spec, context(), problems)
+    check_placement(spec.placement, "/placement", context, problems)
     _check_ignored_keys(spec, problems)
     drop_default_sections(spec)
 
@@ -168,13 +167,17 @@ def _check_bound(pointer: str, value: Any, problems: SpecProblems) -> None:
         problems.add(pointer, "must be an instant (RFC 3339), a number or text", value=value)
 
 
-def _check_placement(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
-    placement = spec.placement
+def check_placement(
+    placement: PlacementSpec, pointer: str, get_context: Callable[[], SpecContext], problems: SpecProblems
+) -> None:
+    if not placement.nodes and placement.region is None:
+        return
+    context = get_context()
     for index, node in enumerate(placement.nodes):
         if node not in context.nodes:
-            problems.add_unknown_word(f"/placement/nodes/{index}", "node", node, context.nodes)
+            problems.add_unknown_word(f"{pointer}/nodes/{index}", "node", node, context.nodes)
     if placement.region is not None and context.regions and placement.region not in context.regions:
-        problems.add_unknown_word("/placement/region", "region", placement.region, context.regions)
+        problems.add_unknown_word(f"{pointer}/region", "region", placement.region, context.regions)
 
 
 def _parse_value_or_report(parse: Callable[[Any], T], value: Any, pointer: str, problems: SpecProblems) -> T | None:

@@ -72,8 +72,7 @@ def _list_sinks(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
 
 def _list_new_options(role: str, table: PluginTable, pointer: str) -> Iterator[str]:
     plugin = table["plugin"]
-    if "connection" in table:
-        yield f"{pointer}/connection"
+    yield from (f"{pointer}/{key}" for key in ("connection", "placement") if key in table)
     yield from (f"{pointer}/{option}" for option in _NEW_OPTIONS.get(role, {}).get(plugin, ()) if option in table)
     if plugin in ("sql", "sqlite", "mysql-changes") and table.get("tls") == "off":
         yield f"{pointer}/tls"

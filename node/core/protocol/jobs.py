@@ -16,7 +16,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from state.facts import Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
-UNLEASED_KINDS = ("try", "erase", "inspect", "release", "measure", "receive")
+UNLEASED_KINDS = ("try", "erase", "inspect", "release", "measure", "receive", "serve")
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one."""
@@ -107,6 +107,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
     the latter too.
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
+    `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     """
 
     key: JobKey
@@ -149,6 +150,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     letter_types: tuple[str, ...] = ()
     as_caller: bool = False
     site: str = ""
+    sink_nodes: tuple[str, ...] = ()
 
     @property
     def sink_run(self) -> str:

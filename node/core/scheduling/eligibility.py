@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.schema.spec import PlacementSpec
+from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
 
@@ -17,6 +17,9 @@ _ANYWHERE = PlacementSpec()
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that
     accepted the task, and so has its roots.
+
+    The other fields are for `sides`. `has_placed_sides`: the source or a sink has a placement of its own, which the
+    fields above leave out. `steps`: set for a job that runs steps: the programs and secrets of these.
     """
 
     plugins: frozenset[str] = frozenset()
@@ -24,6 +27,9 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     roots: Mapping[str, str] = {}
     origin: str = ""
     placement: PlacementSpec | None = None
+    spec: TaskSpec | None = None
+    has_placed_sides: bool = False
+    steps: "TaskRequirements | None" = None
 
 
 def explain_ineligible_node(
@@ -53,7 +59,7 @@ def explain_ineligible_node(
     if region and facts.region not in ("", region) and not placed:
         reasons.append(f"is in region {facts.region}; the task stays in region {region}")
     if needs.placement is not None and needs.placement != _ANYWHERE:
-        reasons += _explain_placement_mismatch(node, facts, needs.placement)
+        reasons += explain_placement_mismatch(node, facts, needs.placement)
     return reasons
 
 
@@ -71,7 +77,7 @@ def explain_missing_roots(node: NodeId, facts: NodeFacts, needs: TaskRequirement
     return reasons
 
 
-def _explain_placement_mismatch(node: NodeId, facts: NodeFacts, placement: PlacementSpec) -> list[str]:
+def explain_placement_mismatch(node: NodeId, facts: NodeFacts, placement: PlacementSpec) -> list[str]:
     reasons = []
     if placement.region and facts.region != placement.region:
         reasons.append(f"is in region {facts.region}")

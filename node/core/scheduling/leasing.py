@@ -18,6 +18,7 @@ from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.shards import LEASED_STATES, LiveShard
+from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.scheduling.timing import NodeSpeeds
@@ -44,6 +45,8 @@ STARVED_AFTER = 10.0
 """Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
+NO_SINK_NODE = "none"
+"""In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
 
 
 class Leasing:
@@ -52,6 +55,7 @@ class Leasing:
     def __init__(self, scheduler: SchedulerState, executor: Executor, slot_leases: SlotLeases) -> None:
         self.scheduler = scheduler
         self.node_facts: dict[NodeId, NodeFacts] = {}
+        self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
         self.credit: dict[NodeId, Credit] = {}
         self._executor = executor
         self._own_credit = Credit(0, 0)
@@ -131,6 +135,14 @@ class Leasing:
     # ---- choosing
 
     def list_eligible_nodes(self, needs: TaskRequirements) -> list[NodeId]:
+        """List the nodes that can run a whole job. If there are none, list those that can run it with remote sinks."""
+        if not needs.has_placed_sides and (nodes := self._list_matching_nodes(needs)):
+            return nodes
+        readers, *writers = map(self._list_matching_nodes, self.split_needs(needs))
+        whole = [node for node in readers if all(node in nodes for nodes in writers)]
+        return whole or (readers if all(writers) else [])
+
+    def _list_matching_nodes(self, needs: TaskRequirements) -> list[NodeId]:
         live = self.scheduler.ownership.get_live_nodes()
         return [
             node
@@ -138,8 +150,48 @@ class Leasing:
             if node in live and not explain_ineligible_node(node, self.node_facts[node], needs, self.scheduler.region)
         ]
 
+    def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
+        """See `derive_sides`. A node of version 1.0.0 can neither call a remote sink nor run one."""
+        is_mixed = any(member.meta.protocol < TYPED_PROTOCOL for member in self.scheduler.ownership.members.values())
+        if is_mixed and not needs.has_placed_sides:
+            return [needs]
+        return derive_sides(needs, self.node_facts, self.inspect_plugin)
+
+    def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:
+        """List the nodes that can run each sink of a task by itself, for work that needs no source."""
+        whole = [] if needs.has_placed_sides else self._list_matching_nodes(needs)
+        sinks = [] if whole else self.split_needs(msgspec.structs.replace(needs, steps=None))[1:]
+        return [*map(self._list_matching_nodes, sinks)] or [whole] * (len(needs.spec.sink) if needs.spec else 1)
+
+    def choose_sink_nodes(self, needs: TaskRequirements, node: NodeId, seed: str = "") -> tuple[str, ...]:
+        """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
+
+        def is_local(side: TaskRequirements) -> bool:
+            if (facts := self.node_facts.get(node)) is None:
+                return not needs.has_placed_sides
+            facts = msgspec.structs.replace(facts, paused=False) if facts.paused else facts  # it finishes its jobs
+            return not explain_ineligible_node(node, facts, side, self.scheduler.region)
+
+        def choose_remote(side: TaskRequirements) -> str:
+            nodes = self._list_matching_nodes(side)
+            return (choose_node(seed, dict.fromkeys(nodes, 0)) if nodes else None) or NO_SINK_NODE
+
+        if not needs.has_placed_sides and is_local(needs):
+            return ()
+        chosen = tuple("" if is_local(side) else choose_remote(side) for side in self.split_needs(needs)[1:])
+        return chosen if any(chosen) else ()
+
     def explain_node_eligibility(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
-        """Return every known node, with the reasons why it cannot run the task; no reasons if it can."""
+        """Return every known node, with the reasons why it gets no job of the task; no reasons if it can get one."""
+        eligible = self.list_eligible_nodes(needs)
+        sides = self.split_needs(needs) if needs.has_placed_sides else [needs]
+        objections = [self._explain_nodes(side) for side in sides]
+        return {
+            node: [] if node in eligible else [*dict.fromkeys(reason for side in objections for reason in side[node])]
+            for node in objections[0]
+        }
+
+    def _explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
         live, members = self.scheduler.ownership.get_live_nodes(), self.scheduler.ownership.members
         drained = {node for node, member in members.items() if not member.meta.weight}
         return {
@@ -150,18 +202,28 @@ class Leasing:
 
     def explain_no_node(self, needs: TaskRequirements) -> str | None:
         """Say why no node can run a task with these needs. Returns None if a node can."""
-        live, region = self.scheduler.ownership.get_live_nodes(), self.scheduler.region
-        for node, facts in self.node_facts.items():
-            if node in live and not explain_ineligible_node(node, facts, needs, region):
-                return None
+        if not self.node_facts or self.list_eligible_nodes(needs):
+            return None
+        sides = self.split_needs(needs)
+        blocked = [index for index, side in enumerate(sides) if not self._list_matching_nodes(side)]
+        whole, parts = self._summarize_objections(needs), [self._summarize_objections(sides[at]) for at in blocked]
+        if needs.has_placed_sides or (len(blocked) < len(sides) and parts != [whole]):
+            sinks = [f"for its sink{f' {number}' * (len(sides) > 2)}, " for number in range(1, len(sides))]
+            labels = ["for its source, " * bool(sinks), *sinks]
+            whole = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
+        unplaced = (self._list_matching_nodes(msgspec.structs.replace(sides[at], placement=None)) for at in blocked)
+        if not needs.has_placed_sides and len(blocked) < len(sides) and all(unplaced):
+            whole += "; to read and write on different nodes, set placement in [source] or [sink]"
+        return f"{NO_NODE}: {whole}"
+
+    def _summarize_objections(self, needs: TaskRequirements) -> str:
         names: dict[str, list[str]] = {}
-        for node, reasons in self.explain_node_eligibility(needs).items():
+        for node, reasons in self._explain_nodes(needs).items():
             names.setdefault(" and ".join(reasons), []).append(self.node_facts[node].name)
-        clauses = [
+        return ", and ".join(
             f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
             for reasons, nodes in sorted(names.items())
-        ]
-        return f"{NO_NODE}: {', and '.join(clauses)}" if clauses else None
+        )
 
     def _get_credit(self, node: NodeId) -> Credit:
         if node in self.node_facts and not self.node_facts[node].collects:
@@ -173,11 +235,11 @@ class Leasing:
             left = self.credit.get(node, Credit(0, 0))
             self.credit[node] = Credit(max(0, left.short - short), max(0, left.long - long))
 
-    def _pick_short_job_node(self, needs: TaskRequirements, speeds: NodeSpeeds | None = None) -> NodeId | None:
+    def _pick_short_job_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
         """Pick this node if it has credit, because slots are spread evenly already. Otherwise the node with the
         most.
         """
-        nodes = [node for node in self.list_eligible_nodes(needs) if self._get_credit(node).short > 0]
+        nodes = [node for node in eligible if self._get_credit(node).short > 0]
         if speeds is not None:
             nodes = speeds.pick_preferred_nodes(nodes)
         if self.scheduler.me in nodes:
@@ -191,7 +253,7 @@ class Leasing:
             return planner if free > 0 else None
         speeds = task.get_node_speeds(shard)
         if task.is_short:
-            return self._pick_short_job_node(task.needs, speeds)
+            return self._pick_short_job_node(self.list_eligible_nodes(task.needs), speeds)
         nodes = [node for node in self.list_eligible_nodes(task.needs) if self._get_credit(node).long > 0]
         if not nodes:
             return None
@@ -301,12 +363,19 @@ class Leasing:
         if group.needs is None or task_group.conflicting_submits:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
-        if (node := self._pick_short_job_node(group.needs)) is None:
+        if is_split := not (eligible := self._list_matching_nodes(group.needs)):  # each task may need other nodes
+            spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
+            group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
+            eligible = self.list_eligible_nodes(group.needs)
+        if (node := self._pick_short_job_node(eligible)) is None:
             return 0
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
-        count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
+        count = min(
+            self._get_credit(node).short, 1 if is_split else max_jobs, self.scheduler.backlog.get_capacity(group.tenant)
+        )
         indices = group.lease_tasks(count, node, self.scheduler.now)
-        self._send_jobs(node, self._build_bulk_jobs(group, indices))
+        jobs = self._build_bulk_jobs(group, indices)
+        self._send_jobs(node, [self._route_job(job, group.needs, node) for job in jobs] if is_split else jobs)
         self._spend_credit(node, short=len(indices))
         return len(indices)
 
@@ -357,7 +426,12 @@ class Leasing:
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
         nodes = len(self.scheduler.ownership.get_live_nodes())
-        self._send_jobs(node, [build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)])
+        job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
+        self._send_jobs(node, [self._route_job(job, task.needs, node)])
+
+    def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId) -> Job:
+        sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}")
+        return msgspec.structs.replace(job, sink_nodes=sink_nodes) if sink_nodes else job
 
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.scheduler.me:

@@ -23,7 +23,7 @@ from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
 from node.spec.connections import list_connection_keys
-from node.spec.effective import EffectiveSpec, get_program_name
+from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
 from node.spec.streams import list_all_transforms
 from plugins.upstream import BUFFER_PREFIX
@@ -430,7 +430,8 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         needs = derive_requirements(
             replace(spec, source={"plugin": ""}, transform=[], streams={}, sites=None), roots, origin
         )
-        return replace(needs, plugins=needs.plugins - {"collector:"})
+        offered, placement = needs.plugins - {"collector:"}, get_placement(spec, spec.sink[0])
+        return replace(needs, plugins=offered, placement=placement, spec=None, has_placed_sides=False)
     plugins = [f"collector:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
     plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]
@@ -443,14 +444,16 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         roots=roots,
         origin=origin,
         placement=spec.placement,
+        spec=spec,
+        has_placed_sides=has_placed_sides(spec),
     )
 
 
 def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
-    """Return what a node must have to run only the sinks of the task."""
+    """Return what a node must have to run only the sink of a task that has one."""
     source = {"plugin": spec.source["plugin"]}  # its class decides how the sinks are created
-    sinks = TaskSpec(source=source, sink=spec.sink, tenant=spec.tenant, placement=spec.placement)
-    return derive_requirements(sinks, roots, origin)
+    sinks = TaskSpec(source=source, sink=spec.sink, tenant=spec.tenant, placement=get_placement(spec, spec.sink[0]))
+    return replace(derive_requirements(sinks, roots, origin), spec=None, has_placed_sides=False)
 
 
 def _derive_step_requirements(spec: TaskSpec, group: TaskGroup) -> TaskRequirements:
@@ -458,12 +461,11 @@ def _derive_step_requirements(spec: TaskSpec, group: TaskGroup) -> TaskRequireme
     needs = derive_requirements(spec, group.roots, group.origin)
     if not any(step.sql for step in spec.steps):
         writes_files = any("path" in sink or str(sink.get("url")).startswith("sqlite:") for sink in spec.sink)
-        needs = TaskRequirements(
-            roots=group.roots if writes_files else {}, origin=group.origin, placement=spec.placement
-        )
+        needs = replace(needs, plugins=frozenset(), secrets=frozenset(), roots=group.roots if writes_files else {})
     programs = {PROGRAM_PREFIX + step.program for step in spec.steps if step.program}
     secrets = find_secret_names([value for step in spec.steps for value in step.env.values()])
-    return replace(needs, plugins=needs.plugins | programs, secrets=needs.secrets | secrets)
+    steps = TaskRequirements(plugins=frozenset(programs), secrets=secrets)
+    return replace(needs, plugins=needs.plugins | programs, secrets=needs.secrets | secrets, steps=steps)
 
 
 class LiveTaskIndex(dict[TaskKey, LiveTask]):

@@ -2,6 +2,9 @@
 
     batches      encodes a batch without loss, and decodes one that is not trusted
     streams      splits the byte stream of a session into messages; the job's end of a session
+    remote_sink  stands for a sink that another node of the mesh runs
+    sink_server  on that node: runs the real sink
+    sink_calls   the messages between these two
     deliveries   the messages with which a site delivers its buffer
     buffer_sink  at a site: the sink of an assigned task, which commits into the buffer
     buffer_calls its calls to the node, which keeps the buffer

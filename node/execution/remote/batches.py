@@ -197,3 +197,12 @@ def _unpack_value(code: int, data: memoryview) -> Any:
 
 def _read_records(raw: pa.Buffer) -> list[Record]:
     return msgspec.msgpack.decode(raw, type=list[dict[str, Any]], ext_hook=_unpack_value)
+
+
+def encode_builtins(value: Any) -> bytes:
+    """Encode anything that a record may hold, without loss. Raises TypeError."""
+    return msgspec.msgpack.encode(_pack_value(value))
+
+
+def decode_builtins(data: bytes) -> Any:
+    return msgspec.msgpack.decode(data, ext_hook=_unpack_value)

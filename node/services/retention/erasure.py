@@ -1,4 +1,4 @@
-"""Has the sinks of a task delete records, in a worker of a node that could run the task.
+"""Has the sinks of a task delete records, in a worker of a node that could run them.
 
 A source resumes after the key of the last record that it has read, and a run is cut into shards at keys. These
 positions cannot be removed, because the task would then skip or repeat records. So an erasure reports where
@@ -46,6 +46,7 @@ class EraseRecords(Call[tuple[int, str | None]], name="erase"):
     legacy: bool = True
     streams: list[StreamPlan] = []
     """Each of several streams has its own sinks. Those that the source no longer has are included."""
+    sink_nodes: tuple[str, ...] = ()
 
 
 def _list_destinations(
@@ -75,18 +76,18 @@ class SinkErasures:
         core = self._host.core
         if task.effective.spec.sites is not None:
             return 0, "the task runs at sites: delete the records in its sink yourself, and also at the sites"
-        eligible = [
-            node for node, reasons in core.steward.leasing.explain_node_eligibility(task.needs).items() if not reasons
-        ]
-        if not eligible:
+        candidates = core.steward.leasing.list_sink_nodes(task.needs)
+        if not all(candidates):
             return 0, "no node has the roots, secrets and plugins of the task"
+        node = core.me if core.me in candidates[0] else candidates[0][0]
+        sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
         states = collect_stream_states(task.facts).values() if has_separate_streams(task.facts) else ()
         streams = [
             StreamPlan(state.plan.name, state.plan.label) for state in states if state.plan.name and state.plan.sinks
         ]
-        call = EraseRecords(task.tenant, task.effective.raw, erasure, task.is_legacy, streams)
+        call = EraseRecords(task.tenant, task.effective.raw, erasure, task.is_legacy, streams, sink_nodes)
         try:
-            return await call_node_while_alive(self._host, core.me if core.me in eligible else eligible[0], call)
+            return await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
 
@@ -104,6 +105,7 @@ class SinkErasures:
                 notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
                 legacy=legacy,
                 stream=stream,
+                sink_nodes=call.sink_nodes,
             )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.

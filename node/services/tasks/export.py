@@ -124,8 +124,8 @@ async def stream_export(
         raise build_refusal(409, "not-a-file", detail)
     if (output := registry.locate_output(sink)) and output.export_obstacle:
         raise build_refusal(409, "not-one-file", output.export_obstacle)
-    node = next((node.id for node in placement.nodes if node.eligible), None)
-    if node is None:
+    nodes = [node.id for node in placement.nodes if node.eligible]
+    if (node := next(iter(placement.sink_nodes[sinks.index(sink)] if placement.sink_nodes else nodes), None)) is None:
         raise build_refusal(503, "no-node", "no live node can reach the folder of this task")
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
     piece = ExportPiece(b"", next=(0, 0))

@@ -16,7 +16,7 @@ from node.api.request import decode_task, read_body
 from node.api.route import post
 from node.api.signature import Param
 from node.calls import Call, handles
-from node.core.scheduling.eligibility import explain_ineligible_node
+from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
 from node.execution.trial import STREAM_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
@@ -45,6 +45,7 @@ class RunTrial(Call[Sample], name="try"):
 
     spec: bytes
     stream: str = ""
+    sink_nodes: tuple[str, ...] = ()
 
 
 class TaskPreviews:
@@ -152,10 +153,11 @@ class TaskPreviews:
         await self._submits.admit_tasks(specs)
         quotas.reserve_tasks(first.tenant, 0)
         quotas.charge_submit_rate(first.tenant, 1)
+        node = self._choose_node(first)
+        sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first), node)
         try:
-            sample = await self._host.rpc.call_node(
-                self._choose_node(first), RunTrial(first.data, stream), timeout=2 * KILL_TIMEOUT + 5
-            )
+            call = RunTrial(first.data, stream, sink_nodes)
+            sample = await self._host.rpc.call_node(node, call, timeout=2 * KILL_TIMEOUT + 5)
         except NoAnswer as silence:
             raise build_refusal(503, "unanswered", f"{silence}; try again") from None
         sample.sinks = [line for checked in specs for line in self._describe_sinks(checked.spec)]
@@ -170,13 +172,16 @@ class TaskPreviews:
             raise build_refusal(409, "no-node", _describe_no_node(reasons))
         return eligible[0]
 
+    def _derive_needs(self, checked: CheckedSpec) -> TaskRequirements:
+        return derive_requirements(checked.spec, self._submits.roots.find_used_roots([checked]), self._host.core.me)
+
     def _list_eligible_nodes(self, checked: CheckedSpec) -> tuple[list[NodeId], list[str]]:
         """List the nodes that could run the task, this one first, and why each of the others could not."""
         core, eligible, reasons = self._host.core, [], []
-        needs = derive_requirements(checked.spec, self._submits.roots.find_used_roots([checked]), core.me)
+        explained = core.steward.leasing.explain_node_eligibility(self._derive_needs(checked))
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
             if (facts := core.steward.leasing.node_facts.get(node)) is not None:
-                if objections := explain_ineligible_node(node, facts, needs, core.config.region):
+                if objections := explained[node]:
                     reasons.append(f"{facts.name} {objections[0]}")
                 else:
                     eligible.append(node)
@@ -184,7 +189,8 @@ class TaskPreviews:
 
     @handles
     async def _run_trial(self, call: RunTrial) -> Sample:
-        job = msgspec.structs.replace(build_trial_job(call.spec, uuid.uuid4().hex), hints={STREAM_HINT: call.stream})
+        job = build_trial_job(call.spec, uuid.uuid4().hex)
+        job = msgspec.structs.replace(job, hints={STREAM_HINT: call.stream}, sink_nodes=call.sink_nodes)
         if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
             detail = (
                 f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended"

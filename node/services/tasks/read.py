@@ -132,6 +132,8 @@ class TaskPlacement(msgspec.Struct):
     nodes: list[NodeEligibility]
     errors: list[ErrorEntry]
     running: list[ActiveShard]
+    sink_nodes: list[list[NodeId]] = []
+    """The nodes that can run each sink. Version 1.0.0 sends none."""
 
 
 class ReadPlacement(TaskCall[TaskPlacement], name="needs"):
@@ -351,7 +353,8 @@ class TaskReads:
             for shard in reader.list_shards(None, slice(10), by_state=True)
             if shard.state in ("leased", "running")
         ]
-        return TaskPlacement(describe_with_streams(reader), nodes, reader.list_errors(), running)
+        sink_nodes = leasing.list_sink_nodes(reader.live_task.needs)
+        return TaskPlacement(describe_with_streams(reader), nodes, reader.list_errors(), running, sink_nodes)
 
 
 def explain_task(placement: TaskPlacement) -> TaskExplanation:

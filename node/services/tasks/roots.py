@@ -1,15 +1,17 @@
 """Which folders of this node a task uses, and what its user should know about them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Effect, Plugin, Sink
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.machine import Core
+from node.core.scheduling.sides import PluginUse
 from node.execution.roots import split_root
 from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
-from node.spec.companions import is_companion
+from node.spec.companions import OPTION, is_companion
+from node.spec.effective import has_placed_sides
 from node.spec.plugins import KINDS, RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from plugins.option_decoding import decode_options
@@ -21,14 +23,15 @@ class TaskRoots:
         self._core, self._registry, self._health = core, registry, health
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
-        """Map each root that these specs use to its fingerprint on this node."""
+        """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
         names = {name for checked in specs if b'"path"' in checked.data for name in self._list_root_names(checked.spec)}
         own = self._health.roots
+        own = own if names <= own.keys() else self._health.find_peer_roots() | own
         return {name: own[name][1] for name in sorted(names) if name in own}
 
     def has_local_root(self, roots: Iterable[str]) -> bool:
         """Check whether one of these roots is a folder of this machine only."""
-        return any(not self._health.roots[name][0] for name in roots)
+        return any(not self._health.roots.get(name, (True,))[0] for name in roots)
 
     def list_warnings(self, spec: TaskSpec) -> list[str]:
         """List what the user should know when the task is submitted or read."""
@@ -43,7 +46,7 @@ class TaskRoots:
             f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "
             f"shared = true in [roots.{name}] if all nodes see the same files there"
             for name in sorted(self._list_root_names(spec))
-            if self._is_root_missing_on_peer(name)
+            if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
         ]
         for sink in spec.sink:
             plugin = self._registry.find_plugin("sink", str(sink["plugin"]))
@@ -67,12 +70,26 @@ class TaskRoots:
 
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
     """List the root paths that the spec's plugins touch, as the plugins say."""
-    all_paths: list[str] = []
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
-    for role, sections in tables.items() if spec.sites is None else [("sink", spec.sink)]:
-        for section in sections:
-            plugin = registry.find_plugin(KINDS[role], str(section["plugin"]))
-            if plugin is not None and plugin.list_paths is not Plugin.list_paths:
-                options = {k: v for k, v in section.items() if k not in RESERVED_KEYS[role]}
-                all_paths.extend(plugin.list_paths(decode_options(plugin.Options, options)))
-    return all_paths
+    roles = tables if spec.sites is None else ["sink"]
+    return [path for role in roles for table in tables[role] for path in _list_paths(registry, role, table)]
+
+
+def _list_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[str]:
+    plugin = registry.find_plugin(KINDS[role], str(table["plugin"]))
+    if plugin is None or plugin.list_paths is Plugin.list_paths:
+        return ()
+    options = {name: value for name, value in table.items() if name not in RESERVED_KEYS[role]}
+    return plugin.list_paths(decode_options(plugin.Options, options))
+
+
+def inspect_plugin(registry: Registry, role: str, table: PluginTable) -> PluginUse:
+    """Tell the scheduler what one plugin of a task uses."""
+    if (plugin := registry.find_plugin(KINDS[role], str(table["plugin"]))) is None:
+        return PluginUse()
+    runs_sql = issubclass(plugin, Sink) and plugin.execute_sql is not Sink.execute_sql
+    try:
+        paths = _list_paths(registry, role, {name: value for name, value in table.items() if name != OPTION})
+    except Exception:  # noqa: BLE001 -- the job reports it; a plugin must not crash the scheduler
+        return PluginUse(runs_sql=runs_sql)
+    return PluginUse(frozenset(split_root(path)[0] for path in paths), runs_sql)

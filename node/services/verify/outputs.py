@@ -5,6 +5,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NotRequired, TypedDict
 
+import msgspec
+
 from collect_node.plugin import Permanent
 from collect_node.plugin.data import FolderReport
 from collect_node.plugin.tree import OutsideRoot
@@ -203,9 +205,12 @@ class SlotInspector:
     def _find_reaching_nodes(self, reader: TaskReader) -> list[NodeId]:
         """Return the live nodes that can reach the task's folders, this one first."""
         live, needs = self._core.ownership.get_live_nodes(), reader.live_task.needs
-        facts = self._core.steward.leasing.node_facts.items()
+        leasing = self._core.steward.leasing
+        sinks = leasing.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
         eligible = [
-            node for node, node_facts in facts if node in live and not explain_missing_roots(node, node_facts, needs)
+            node
+            for node, facts in leasing.node_facts.items()
+            if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks)
         ]
         return sorted(eligible, key=lambda node: (node != self._core.me, node))
 

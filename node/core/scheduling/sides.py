@@ -1,0 +1,90 @@
+"""Splits what a task needs into the needs of its *sides*: the source with the transforms, and each sink.
+
+A node that can run all sides runs the whole job. If there is none, the job runs on a node for the source, and
+`Job.sink_nodes` names the nodes that run its sinks. Each side needs the classes of all plugins of the other, because
+they decide how a run is planned, but only its own secrets, connections, programs and folders.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from collect_node.schema.spec import PlacementSpec, PluginTable
+from gossip.identity import NodeId
+from node.core.protocol.messages import NodeFacts
+from node.core.scheduling.eligibility import TaskRequirements, explain_placement_mismatch
+from node.core.scheduling.task import derive_requirements
+from node.spec.effective import get_placement
+from node.spec.streams import list_all_transforms
+
+_NO_FOLDER = "?"
+"""The fingerprint of a root that no node can have."""
+
+
+class PluginUse(NamedTuple):
+    """`roots`: the names of those that a plugin uses with its options; None if that is unknown."""
+
+    roots: frozenset[str] | None = None
+    runs_sql: bool = False
+
+
+InspectPlugin = Callable[[str, PluginTable], PluginUse]
+"""Takes the role ("source", "transform" or "sink") and the table of a plugin."""
+
+
+def derive_sides(
+    needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts], inspect: InspectPlugin
+) -> list[TaskRequirements]:
+    """Return the needs of the node that gets the job, followed by those of each sink that it may reach remotely."""
+    if (spec := needs.spec) is None:
+        return [needs]
+
+    def derive_side(table: PluginTable, uses: Sequence[PluginUse], **parts: object) -> TaskRequirements:
+        placement = get_placement(spec, table)
+        side = derive_requirements(replace(spec, **parts, placement=placement), {}, needs.origin)
+        names = {name for use in uses for name in (needs.roots if use.roots is None else use.roots)}
+        roots = {name: _choose_folder(name, needs, placement, nodes) for name in names}
+        return replace(side, roots=roots, spec=None, has_placed_sides=False)
+
+    uses, bare = [inspect("sink", table) for table in spec.sink], {"plugin": spec.source["plugin"]}
+    sinks = [
+        derive_side(table, [use], source=bare, sink=[table], transform=[], streams={})
+        for table, use in zip(spec.sink, uses, strict=True)
+    ]
+    if needs.steps is not None:
+        return [_derive_step_side(needs.steps, sinks, uses, has_sql=any(step.sql for step in spec.steps))]
+    reading = [inspect("source", spec.source), *(inspect("transform", table) for table in list_all_transforms(spec))]
+    return [derive_side(spec.source, reading, sink=[{"plugin": table["plugin"]} for table in spec.sink]), *sinks]
+
+
+def _derive_step_side(
+    steps: TaskRequirements, sinks: Sequence[TaskRequirements], uses: Sequence[PluginUse], *, has_sql: bool
+) -> TaskRequirements:
+    """Steps run at a sink: the one that runs SQL, or else the first that writes files, or else the first."""
+    index = min(range(len(sinks)), key=lambda at: (not (has_sql and uses[at].runs_sql), not sinks[at].roots))
+    sink = sinks[index] if has_sql else replace(sinks[index], plugins=frozenset(), secrets=frozenset())
+    return replace(sink, plugins=sink.plugins | steps.plugins, secrets=sink.secrets | steps.secrets)
+
+
+def _choose_folder(
+    root: str, needs: TaskRequirements, placement: PlacementSpec, nodes: Mapping[NodeId, NodeFacts]
+) -> str:
+    """Return the fingerprint of the folder that a root means for one side. All jobs must see the same folder.
+
+    That is the folder of the node that accepted the task. A side that is placed elsewhere gets the folder of the nodes
+    there, if they all have the same.
+    """
+    submitted = needs.roots.get(root)
+    if submitted and not (needs.has_placed_sides and placement != PlacementSpec()):
+        return submitted
+    folders = {
+        node: facts.roots[root][1]
+        for node, facts in nodes.items()
+        if facts.roots.get(root, (False, ""))[1] and not explain_placement_mismatch(node, facts, placement)
+    }
+    if submitted and submitted in folders.values():
+        return submitted
+    if (own := folders.get(NodeId(needs.origin))) is not None:
+        return own
+    return distinct.pop() if len(distinct := {*folders.values()}) == 1 else _NO_FOLDER

@@ -1,0 +1,115 @@
+"""The messages between a `RemoteSink` and the job that runs the real sink: one `SinkReply` for each `SinkRequest`.
+
+The type hints of `Sink` decide how the arguments and the result of each method are decoded.
+"""
+
+import datetime as dt
+import functools
+import inspect
+import uuid
+from decimal import Decimal
+from typing import Any, get_type_hints
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Effect, Sink
+from node.core.protocol.jobs import JobCounts
+from node.execution.remote.batches import EncodedBatch, decode_batch, decode_builtins, encode_batch, encode_builtins
+
+MAX_MESSAGE_BYTES = (1 << 32) - 1
+"""Members of a mesh trust each other, so this is only what the length of a frame can express."""
+CREATE, NEXT_BATCH, END_READING = "create", "next_batch", "end_reading"
+"""Requests that are not methods of `Sink`. The last two continue `read_copy`."""
+FORWARDED_METHODS = frozenset(
+    name for name, method in vars(Sink).items() if inspect.iscoroutinefunction(method) and name != "commit_first_run"
+)
+"""`commit_first_run` shares a transaction with other tasks of its process, so a remote sink declines it."""
+_KEPT_TYPES = (bytes, Decimal, dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID)
+"""A position, a cursor or a key keeps its class."""
+
+
+class SentBatch(msgspec.Struct, array_like=True):
+    """`extent`: the encoded `start`, `end`, `bytes` and `max_cursor`."""
+
+    content: EncodedBatch
+    extent: bytes
+
+    @classmethod
+    def from_batch(cls, batch: Batch) -> "SentBatch":
+        return cls(encode_batch(batch), encode_value([batch.start, batch.end, batch.bytes, batch.max_cursor]))
+
+    def to_batch(self) -> Batch:
+        start, end, size, cursor = decode_builtins(self.extent)
+        batch = decode_batch(self.content, 1, max_bytes=MAX_MESSAGE_BYTES)
+        return replace(batch, start=start, end=end, bytes=size, max_cursor=cursor)
+
+
+class SinkRequest(msgspec.Struct, array_like=True):
+    """`number` rises with each request. `arguments`: an encoded dict. A batch among them travels as `batch`."""
+
+    number: int
+    method: str
+    arguments: bytes
+    batch: SentBatch | None = None
+
+
+class SinkState(msgspec.Struct, array_like=True):
+    """The attributes of `Sink` that may depend on the instance."""
+
+    typed: bool
+    effect: Effect
+    verifiable: bool
+    refuses_at_commit: bool
+    needs_commit: bool
+
+
+class RefusedRecord(msgspec.Struct, array_like=True):
+    """`request`: the number of the request that carried the record; 0 if none did. `index`: its place in that batch."""
+
+    request: int
+    index: int
+    reason: str
+    code: str
+
+
+class SinkFailure(msgspec.Struct):
+    """The fields are those of `JobReport`."""
+
+    error: str
+    code: str
+    retryable: bool
+    after: float | None = None
+    patience: float | None = None
+
+
+class SinkReply(msgspec.Struct):
+    """`value`: the encoded result, or the sink's position if it `has_moved`. `batch`: a result of `read_copy`."""
+
+    value: bytes = b""
+    batch: SentBatch | None = None
+    has_moved: bool = False
+    refused: list[RefusedRecord] = []
+    failure: SinkFailure | None = None
+    state: SinkState | None = None
+    notices: JobCounts | None = None
+
+
+def encode_value(value: Any) -> bytes:
+    return encode_builtins(msgspec.to_builtins(value, builtin_types=_KEPT_TYPES, enc_hook=_convert_other_value))
+
+
+def _convert_other_value(value: Any) -> Any:
+    if isinstance(value, str):
+        return "".join(value)
+    return dict(value) if hasattr(value, "keys") else list(value)
+
+
+def convert_value(method: str, name: str, value: Any) -> Any:
+    """Give a decoded argument of a method its declared type. The name "return" stands for the result."""
+    return msgspec.convert(value, _read_type_hints(method)[name])
+
+
+@functools.cache
+def _read_type_hints(method: str) -> dict[str, Any]:
+    return get_type_hints(getattr(Sink, method))
