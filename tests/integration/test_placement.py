@@ -126,7 +126,9 @@ async def test_folders_on_different_nodes_need_no_placement(
     assert (await client.try_task(spec))["records"]
     task = await run_new_task(client, spec)
     await client.export_records(task, tmp_path / "export")
-    assert sorted(map(json.loads, (tmp_path / "export").read_text().splitlines()), key=lambda row: int(row["id"])) == rows
+    assert (
+        sorted(map(json.loads, (tmp_path / "export").read_text().splitlines()), key=lambda row: int(row["id"])) == rows
+    )
     assert list((nodes["b"].root / "own/out").rglob("*.jsonl"))
     assert not [line async for line in client.verify_data(deep=True) if task in str(line.finding)]
 
@@ -172,7 +174,9 @@ async def test_records_refused_at_commit_are_dead_letters_and_steps_run_at_the_s
 async def test_mistakes_are_explained(client: AsyncClient) -> None:
     source, sink = {"plugin": "bench", "records": 1}, {"plugin": "jsonl", "path": "never"}
     with pytest.raises(ProblemError) as refused:
-        await client.submit({"source": source | {"placement": {"node": 1}}, "sink": sink | {"placement": {"nodes": ["z"]}}})
+        await client.submit(
+            {"source": source | {"placement": {"node": 1}}, "sink": sink | {"placement": {"nodes": ["z"]}}}
+        )
     assert [at.pointer for at in refused.value.problem.errors] == ["/source/placement/node", "/sink/placement/nodes/0"]
 
     async def explain(spec: dict[str, Any]) -> str:
@@ -204,12 +208,20 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
         "name": "follow",
         "mode": "incremental",
         "source": {"plugin": "postgresql-changes", "url": source.url, "password": {"secret": "IN"}},
-        "sink": {"plugin": "sql", "url": sink.url, "password": {"secret": "OUT"}, "table": "{stream}", "on_delete": "delete"},
+        "sink": {
+            "plugin": "sql",
+            "url": sink.url,
+            "password": {"secret": "OUT"},
+            "table": "{stream}",
+            "on_delete": "delete",
+        },
     }
 
     async def write_changes() -> None:
         for n in itertools.count(1):
-            script = f"INSERT INTO t VALUES ({n}, {n}.10); DELETE FROM t WHERE id = {n // 3}; INSERT INTO log VALUES ({n})"
+            script = (
+                f"INSERT INTO t VALUES ({n}, {n}.10); DELETE FROM t WHERE id = {n // 3}; INSERT INTO log VALUES ({n})"
+            )
             await asyncio.to_thread(source.run, script)
             await asyncio.sleep(0.05)
 
@@ -235,7 +247,11 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
         try:
             for side in ("out", "in"):
                 await wait_for_progress()
-                busy = next(node for node in mesh.nodes if node.name.startswith(side) and is_connected(node, sink if side == "out" else source))
+                busy = next(
+                    node
+                    for node in mesh.nodes
+                    if node.name.startswith(side) and is_connected(node, sink if side == "out" else source)
+                )
                 await busy.kill()
                 await wait_for_progress()
                 await busy.start()
@@ -248,4 +264,6 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
 def is_connected(node: Node, base: ScratchDatabase) -> bool:
     rows = base.fetch_rows("SELECT client_port FROM pg_stat_activity WHERE datname = current_database()")
     workers = psutil.Process(node.pid).children()
-    return any(at.laddr.port in {row["client_port"] for row in rows} for worker in workers for at in worker.net_connections())
+    return any(
+        at.laddr.port in {row["client_port"] for row in rows} for worker in workers for at in worker.net_connections()
+    )
