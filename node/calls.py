@@ -124,7 +124,7 @@ class CreateAssignedTask(Call[Task], name="assigned-create"):
 
 
 class ChangeAssignedTask(Call[Task], name="assigned-change"):
-    """Upstream -> tasks: change such a task; see `ControlTask`. The `warnings` of the answer are about its source."""
+    """Upstream -> tasks: change such a task; see `ControlTask`. A delete leaves its replication slot."""
 
     id: str
     action: str

@@ -599,13 +599,13 @@ class JobPlugins:
         if program is not None:
             if not may_run_program(policy, program):
                 remedy = explain_grant(UPSTREAM, "programs", program)
-                raise Permanent(f"the site does not allow the program {program!r}; {remedy}", code="permission")
+                raise Retryable(f"the site does not allow the program {program!r}; {remedy}", code="permission")
             return replace(host, programs=self.process_host.programs), False
         if connection is None:
             return host, True
         if not may_use_connection(policy, name := connection.info.name):
             remedy = explain_grant(UPSTREAM, "connections", name)
-            raise Permanent(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
+            raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
         if connection.info.url.startswith(("duckdb:", "sqlite:")):  # the task cannot change the path of the file
             return replace(host, roots=self.process_host.roots), True
         return host, not (connection.info.plugin == table["plugin"] == "sqlalchemy")

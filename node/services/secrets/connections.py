@@ -35,7 +35,7 @@ from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
 from node.spec.connections import Connection, build_connection, list_lost_options, make_connection_key, patch_connection
 from node.spec.problems import MASK, find_closest_word
-from node.spec.tenant_grants import DEFAULT
+from node.spec.tenant_grants import DEFAULT, UPSTREAM
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""
@@ -55,7 +55,7 @@ ConnectionName = Annotated[
 def _choose_tenant(
     caller: Caller, tenant: Annotated[Name | None, Param("The tenant that owns the connection.")] = None
 ) -> str:
-    return caller.tenant or tenant or DEFAULT
+    return caller.tenant or (DEFAULT if tenant in (None, UPSTREAM) else str(tenant))
 
 
 Owner = Annotated[str, From(_choose_tenant)]

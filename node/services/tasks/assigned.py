@@ -63,5 +63,5 @@ class AssignedTaskCalls:
             raise build_not_found(f"task {call.id} was not assigned by the main mesh")
         options = msgspec.convert(call.options, ControlOptions)
         task = await self._replicas.write(slot, ControlTask(call.id, call.action, options, call.key))
-        task.warnings = await SourceReleases(self._host).settle_source(call.action, before, task)
+        task.warnings = await SourceReleases(self._host).settle_source("replace", before, task)
         return task

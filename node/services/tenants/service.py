@@ -22,7 +22,7 @@ from node.problems import build_not_found, build_refusal, build_validation_error
 from node.service import Metric, Service, ServiceHost
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
-from node.spec.tenant_grants import DEFAULT, get_tenant_folder
+from node.spec.tenant_grants import DEFAULT, UPSTREAM, get_tenant_folder
 
 PATH = "/v1/tenants/{tenant}"
 COUNT_INTERVAL = 0.5
@@ -71,6 +71,7 @@ class TenantService(Service):
     def _apply_settings(self) -> None:
         host, known = self.host, self.host.settings.get_all_values(TENANTS)
         tenants = {name: policy for name, policy in known.items() if re.match(str(NAME.pattern), name)}
+        tenants.pop(UPSTREAM, None)  # so it has no tokens, which would reach the connections of `default`
         host.quotas.set_policies(tenants)
         host.core.scheduler.backlog.weights = {name: policy.weight for name, policy in tenants.items()}
         self._usage.limit_scheduler()
@@ -162,6 +163,8 @@ class TenantService(Service):
         From now on its new tasks use only its own folder, public addresses, its own secrets, and what you name here.
         """
         table = await _read_policy_table(request)
+        if tenant == UPSTREAM:
+            raise build_refusal(409, "name-taken", f"{tenant} is reserved for the tasks of a site; choose another name")
         if tenant in self.host.quotas.tenants:
             detail = f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
             raise build_refusal(409, "name-taken", detail)

@@ -6,6 +6,7 @@ report. The other exchanges the report for new assignments.
 
 import asyncio
 import contextlib
+import math
 import random
 import time
 from collections.abc import Iterator
@@ -51,6 +52,7 @@ OUTAGE_SECONDS = 15.0
 FULL_SECONDS = 25.0
 """The buffer counts as full for this long after collection has last waited for room."""
 RETENTION_INTERVAL = 300.0
+"""Seconds between two questions to a source about how long it keeps its log."""
 _HALTS = ("site-revoked", "site-fenced", "site-unknown")
 
 
@@ -112,7 +114,7 @@ class UpstreamAgent:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._apply_forever())
             group.create_task(self._sync_forever())
-            group.create_task(self._measure_retention_forever())
+            group.create_task(self._ask_sources_forever())
 
     # ---- local tasks
 
@@ -159,17 +161,19 @@ class UpstreamAgent:
         if is_newly_full or [*map(_summarize_report, reports)] != [*map(_summarize_report, before.tasks)]:
             self._sync_due.set()
 
-    async def _measure_retention_forever(self) -> None:
-        """Ask the sources of the tasks that do not collect how long they keep their logs."""
-        sources, measured_at = SourceReleases(self._host), dict[str, float]()
+    async def _ask_sources_forever(self) -> None:
+        """Do what needs a source, which may be slow to answer."""
+        await self._has_report.wait()
+        measured_at: dict[str, float] = {}
         while True:
             await asyncio.sleep(ROUND_INTERVAL)
-            for task_id in [*self._log_risks]:
-                is_due = task_id not in measured_at or read_boottime() - measured_at[task_id] > RETENTION_INTERVAL
-                if is_due and (task := self._tasks.tasks.get(task_id)) and task.changes and not task.changes.slot:
-                    measured_at[task_id] = read_boottime()
-                    with contextlib.suppress(Refused):
-                        self._retentions[task_id] = await sources.measure_retention(task)
+            with contextlib.suppress(Refused, OSError):  # it is tried again
+                await self._tasks.release_sources()
+                for task_id in [*self._log_risks]:
+                    is_due = read_boottime() - measured_at.get(task_id, -math.inf) > RETENTION_INTERVAL
+                    if is_due and (task := self._tasks.tasks.get(task_id)) and task.changes and not task.changes.slot:
+                        measured_at[task_id] = read_boottime()
+                        self._retentions[task_id] = await SourceReleases(self._host).measure_retention(task)
 
     @property
     def is_buffer_full(self) -> bool:
@@ -285,7 +289,7 @@ class UpstreamAgent:
         for task in self._tasks.tasks.values():
             if risk := self._log_risks.get(task.id):
                 yield f"the task {task.name} does not collect, and {risk}"
-        yield from self._tasks.leftovers
+        yield from self._tasks.leftovers.values()
         names = {assignment.task: assignment.name or assignment.task for assignment in state.assignments}
         for report in self._report.tasks:
             name = names.get(report.task, report.task)

@@ -25,7 +25,7 @@ _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""
 _PHRASES = re.compile(
     r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"
-    r"|changes may be lost|has no primary key|database is locked|file is not a database|HTTP [1-5][0-9][0-9]\b"
+    r"|changes may be lost|has no primary key|database is locked|file is not a database"
 )
 _MISSING_NAME = re.compile(
     r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)) ["']?(?P<name>\w+)"""
@@ -55,6 +55,8 @@ def redact_error(task: Task, code: str, text: str) -> str:
     details = list(dict.fromkeys(_PHRASES.findall(text)))
     if (missing := _MISSING_NAME.search(text)) and re.search(rf"\b{missing['name']}\b", spec):
         details.append(f"there is no column {missing['name']}")
+    if re.fullmatch(r"http-[0-9]{3}", code):
+        details.append(f"the server answers with the status {code[5:]}")
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
     return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
 
@@ -75,9 +77,11 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
     )
     if error is not None:
         report.code, report.error = error.code, redact_error(task, error.code, error.reason)
+    elif task.last_run == "failed":  # the next run has begun
+        report.code, report.error = "failed", redact_error(task, "", task.last_error or "")
     elif (task.reason or "").startswith(NO_NODE):
         report.code, report.error = "no-node", task.reason or ""
-    elif QUARANTINED in (task.reason or "")[: len(QUARANTINED)]:
+    elif (task.reason or "").startswith(QUARANTINED):
         report.code = QUARANTINED
         report.error = f"it was paused, because it kept hanging or crashing; see {_format_command('why', task)} there"
     return report
@@ -89,6 +93,7 @@ def _list_warnings(task: Task) -> Iterator[str]:
         if table.state == "stopped":
             yield f"the table {table.name} is no longer followed; {where}"
     if (run := task.run) is not None:
+        yield from (f"the last run is unusual: {anomaly.cause}" for anomaly in run.anomalies)
         if run.warnings:
             yield f"the last run has {format_count(len(run.warnings), 'warning')}; {where}"
         if run.records.changed_values:

@@ -5,6 +5,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.schema.sites import Assignment
+from collect_node.schema.tasks import Task
 from node.files import CannotStart
 from state.storage.cipher import Cipher, Undecryptable
 from state.storage.durable import replace_file
@@ -26,7 +27,7 @@ class LocalTask(msgspec.Struct, kw_only=True):
     - `nonce`: part of the idempotency key of each command, so that a command is not repeated after a crash.
     - `applied`: the assignment as far as it has been carried out.
     - `paused`: the site has paused the task. A pause by the site's owner does not count.
-    - `notice`: why the last command of the main mesh had no effect.
+    - `notice`: why the last command of the main mesh had no effect, or what an edit has left at the source.
     """
 
     id: str
@@ -42,6 +43,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     - `instances`: the last instance that the main mesh has accepted, and those that were started since.
     - `halted`: why the main mesh refuses this site. It collects nothing meanwhile.
     - `tasks`: by their ids in the main mesh.
+    - `removed`: tasks whose replication slots may still exist, by their local ids.
     """
 
     name: str = ""
@@ -56,6 +58,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     digest: str = ""
     assignments: list[Assignment] = []
     tasks: dict[str, LocalTask] = {}
+    removed: dict[str, Task] = {}
 
 
 def load_state(data: Path, cipher: Cipher) -> SiteState:

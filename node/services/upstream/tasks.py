@@ -5,8 +5,11 @@ takes effect once, even if the site stops in between.
 """
 
 import asyncio
+import datetime as dt
 import hashlib
+import math
 import secrets
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -19,12 +22,14 @@ from collect_node.schema.sites import Assignment, TaskReport
 from collect_node.schema.spec import PlacementSpec
 from collect_node.schema.tasks import ErrorEntry, Task
 from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks
+from node.clock import read_boottime
 from node.core.user_facts import split_submit
 from node.execution.remote.traits import build_buffer_table
 from node.problems import Refused
 from node.service import ServiceHost
 from node.services.upstream.reports import describe_task
 from node.services.upstream.state import LocalTask, SiteState
+from node.source_slots import SourceReleases
 from node.spec.assignments import check_assignment, derive_local_name
 from node.spec.check import CheckedSpec
 from node.spec.model import SpecContext
@@ -32,6 +37,8 @@ from node.spec.problems import InvalidSpec
 
 log = get_logger(__name__)
 
+RELEASE_INTERVAL, RELEASE_PATIENCE = 30.0, 30 * 86_400.0
+"""Seconds between two attempts to drop a replication slot, and until the last one."""
 _NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
 
@@ -52,8 +59,9 @@ class AssignedTasks:
         self.tasks: dict[str, Task] = {}
         self.refusals: dict[str, str] = {}
         """Id in the main mesh -> why this site does not run the task."""
-        self.leftovers: list[str] = []
-        """What a removed task has left at its source."""
+        self.leftovers: dict[str, str] = {}
+        """Removed task -> what it has left at its source."""
+        self._released_at: dict[str, float] = {}
         self._errors: dict[str, ErrorEntry] = {}
         self._context: SpecContext | None = None
         self._checked: dict[str, CheckedSpec | str] = {}
@@ -65,13 +73,14 @@ class AssignedTasks:
             assignments = {assignment.task: assignment for assignment in self._state.assignments}
             await self._remove_tasks(assignments)
             checked = self._check_assignments(assignments)
-            self.refusals = {task: result for task, result in checked.items() if isinstance(result, str)}
+            refusals = {task: result for task, result in checked.items() if isinstance(result, str)}
             self._announce()
             for task, assignment in assignments.items():
                 try:
                     await self._apply_assignment(assignment, checked[task])
                 except Refused as refused:
-                    self.refusals[task] = str(refused)
+                    refusals[task] = str(refused)
+            self.refusals = refusals
 
     async def _read_tasks(self) -> None:
         listed = await self._host.rpc.call_local(ListAssignedTasks())
@@ -109,6 +118,9 @@ class AssignedTasks:
             text = ". ".join("; ".join(filter(None, (f"{at.pointer}: {at.message}", at.remedy))) for at in items)
             log.warning("a task of the main mesh is refused", task=assignment.name, reason=text)
             return text
+        except Exception as error:  # a plugin's check may raise anything, and the other tasks must go on
+            log.exception("a task of the main mesh cannot be checked", task=assignment.name)
+            return f"the site cannot check the task ({type(error).__name__}); its log has the details"
 
     async def _remove_tasks(self, assignments: dict[str, Assignment]) -> None:
         """Delete the tasks that are no longer assigned. A task that was created again in the main mesh is a new one."""
@@ -120,13 +132,33 @@ class AssignedTasks:
         kept = {task: local for task, local in self._state.tasks.items() if is_assigned(local.applied)}
         names = {derive_local_name(local.applied) for local in kept.values()}
         for task in [task for task in self.tasks.values() if task.name not in names]:
-            deleted = await self._host.rpc.call_local(ChangeAssignedTask(task.id, "delete", secrets.token_hex(8)))
+            self._state.removed[task.id] = task
+            self._save()
+            await self._host.rpc.call_local(ChangeAssignedTask(task.id, "delete", secrets.token_hex(8)))
             del self.tasks[task.id]
-            log.info("a task is no longer assigned", task=task.name, warnings=deleted.warnings)
-            self.leftovers += [f"the task {task.name} was removed, but {text}" for text in deleted.warnings]
+            log.info("a task is no longer assigned", task=task.name)
         if len(kept) != len(self._state.tasks):
             self._state.tasks = kept
             self._save()
+
+    async def release_sources(self) -> None:
+        """Drop the replication slots of removed tasks. While a source is down, this is tried again for some days."""
+        for task in [*self._state.removed.values()]:
+            if read_boottime() < self._released_at.get(task.id, -math.inf) + RELEASE_INTERVAL:
+                continue
+            async with self._lock:  # a task that is assigned again has the same slot
+                if task.id in self.tasks or task.id not in self._state.removed:
+                    continue
+                warnings = await SourceReleases(self._host).settle_source("delete", task, task)
+                self._released_at[task.id] = read_boottime()
+                self.leftovers[task.id] = f"the task {task.name} was removed, but {'; '.join(warnings)}"
+                if not warnings or time.time() - dt.datetime.fromisoformat(task.as_of).timestamp() > RELEASE_PATIENCE:
+                    self._forget_removed_task(task.id)
+                    self._save()
+
+    def _forget_removed_task(self, task: str) -> None:
+        for known in (self._state.removed, self.leftovers, self._released_at):
+            known.pop(task, None)
 
     async def _apply_assignment(self, assignment: Assignment, checked: CheckedSpec | str) -> None:
         local = self._state.tasks.get(assignment.task)
@@ -152,6 +184,7 @@ class AssignedTasks:
         )
         local = LocalTask(id=submission.ids[0], nonce=secrets.token_hex(8), applied=assignment)
         self._state.tasks[assignment.task] = local
+        self._forget_removed_task(local.id)
         self._save()
         self._announce()
         self.tasks[local.id] = await self._host.rpc.call_local(CreateAssignedTask(checked.data, local.nonce))
@@ -209,8 +242,8 @@ class AssignedTasks:
     async def _run_command(self, local: LocalTask, action: str, key: str, **options: Any) -> None:
         """Carry out a command, or note why it can never be carried out."""
         try:
-            await self._change_task(local, action, key, **options)
             local.notice = ""
+            await self._change_task(local, action, key, **options)
         except Refused as refused:
             if refused.problem.status not in (409, 413):
                 raise
@@ -219,7 +252,8 @@ class AssignedTasks:
     async def _change_task(self, local: LocalTask, action: str, key: str, **options: Any) -> None:
         try:
             call = ChangeAssignedTask(local.id, action, f"{local.nonce}/{key}", options)
-            self.tasks[local.id] = await self._host.rpc.call_local(call)
+            task = self.tasks[local.id] = await self._host.rpc.call_local(call)
+            local.notice = "; ".join(task.warnings) or local.notice
         except Refused as refused:
             if refused.problem.type.rpartition(":")[2] not in _NOTHING_TO_DO:
                 raise
