@@ -103,7 +103,7 @@ def _check_source(
             yield ProblemItem(pointer="/source/path", message=f"the site has no root {root!r}", remedy=remedy)
         is_local = roots or get_program_name(source) or source["plugin"] == "bench"
         if not (is_local or policy.networks):
-            remedy = "name a connection of the site instead, or ask its owner to list the network in [upstream] networks"
+            remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
             yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)
     elif source["plugin"] == "http":
         for request in list_requests(source):

@@ -57,6 +57,12 @@ _RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
 """A parameter with such a value is probably a key, whatever its name."""
 _PUBLIC_HEADER = re.compile(r"accept.*|content-type|user-agent|prefer|.*version", re.IGNORECASE)
 _PARENT_FOLDER = re.compile(r"(^|[/\\])\.\.([/\\]|$)")
+_SAMPLE_URLS = (
+    *(f"{scheme}://user@db.example.com/shop" for scheme in ("postgresql", "mysql", "mssql", "mongodb", "clickhouse")),
+    *(f"{scheme}://db.example.com" for scheme in ("https", "redis", "amqp")),
+    *("sqlite:shop.db", "duckdb:shop.duckdb", "s3://shop", "sftp://user@db.example.com"),
+)
+"""One connection of each kind that a site may have."""
 
 Endpoint = tuple[str, int]
 """A normalized host and a port. For `mongodb+srv` it is `*.domain` and 0, which stands for any port."""
@@ -358,6 +364,12 @@ def _merge_options(stored: dict[str, Any], patch: dict[str, Any]) -> dict[str, A
 
 
 # ---- a connection in a task
+
+
+def list_sample_connections(name: str) -> list[ConnectionInfo]:
+    """List stand-ins for a connection that only the sites know."""
+    kinds = {url: addresses.SCHEMES.get(addresses.get_scheme(url), "") for url in _SAMPLE_URLS}
+    return [ConnectionInfo(name=name, tenant="", url=url, plugin=kind) for url, kind in kinds.items()]
 
 
 def extract_options(table: PluginTable) -> PluginTable:

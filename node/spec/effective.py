@@ -212,7 +212,7 @@ COMPONENTS_SUFFIX = " with components.py"
 
 def get_program_name(table: PluginTable) -> str | None:
     """Return the program in `[exec]` that a source or a sink runs. With Python components, it counts as another."""
-    if table.get("plugin") not in ("airbyte", "exec", "singer"):
+    if table.get("plugin") not in ("airbyte", "exec", "singer") or "program" not in table:
         return None
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 

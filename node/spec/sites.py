@@ -8,20 +8,13 @@ from collect_node.plugin import InvalidOption, Sink, Source
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.spec import addresses
-from node.spec.connections import bind_table
+from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from plugins.option_renames import has_renames, to_stored_spelling
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")
-_SAMPLE_URLS = (
-    *(f"{scheme}://user@db.example.com/shop" for scheme in ("postgresql", "mysql", "mssql", "mongodb", "clickhouse")),
-    *(f"{scheme}://db.example.com" for scheme in ("https", "redis", "amqp")),
-    *("sqlite:shop.db", "duckdb:shop.duckdb", "s3://shop", "sftp://user@db.example.com"),
-)
-"""One connection of each kind that a site may have."""
 _UNSUPPORTED = {
     "steps": "run them in a task with a schedule that reads the sink",
     "after": "use a schedule instead",
@@ -95,9 +88,8 @@ def _check_with_any_connection(
 ) -> PluginTable | None:
     """Check the options with each kind of connection. Reports the errors for the best, and returns that table."""
 
-    def check_with_url(url: str) -> tuple[SpecProblems, PluginTable]:
-        kind, errors, bound = addresses.SCHEMES.get(addresses.get_scheme(url), ""), SpecProblems(), table
-        info = ConnectionInfo(name=table["connection"], tenant="", url=url, plugin=kind)
+    def check_with(info: ConnectionInfo) -> tuple[SpecProblems, PluginTable]:
+        errors, bound = SpecProblems(), table
         try:
             bound = bind_table(copy.deepcopy(table), info, source)
             plugins.check_source(bound, usage, errors, placed=True)
@@ -105,7 +97,7 @@ def _check_with_any_connection(
             errors.add(f"/source/{error.field}", error.message, allowed=error.allowed, remedy=error.remedy)
         return errors, bound
 
-    results = list(map(check_with_url, _SAMPLE_URLS))
+    results = list(map(check_with, list_sample_connections(table["connection"])))
     misfits = [f"/source/{key}" for key in ("url", "path") if key not in table]
     usable = [result for result in results if not result[0].has_error_at("/source/plugin")] or results
     fitting = [result for result in usable if not any(map(result[0].has_error_at, misfits))]

@@ -5,6 +5,7 @@ into their options, and key, mode and transforms are those of the stream. `choos
 the `[streams]` tables and from what the source knows about the stream.
 """
 
+import contextlib
 import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
@@ -14,11 +15,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Sink, Source, Stream, Transform, types
+from collect_node.plugin import InvalidOption, Permanent, Sink, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
-from node.spec.connections import extract_options
+from node.spec.connections import bind_table, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
-from plugins.option_decoding import decode_options
+from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import PluginRegistry
 from state.facts import SinkSettings, StreamPlan
 
@@ -294,6 +295,12 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
         return not get_stream_label(spec.source, source)
     if source.has_streams is Source.has_streams:
         return False
+    if "connection" in spec.source and "connection_url" not in spec.source:  # only the sites can bind it
+        for info in list_sample_connections(spec.source["connection"]):
+            with contextlib.suppress(InvalidOption, OptionErrors):
+                bound = bind_table(spec.source, info, source)
+                return source.has_streams(decode_options(source.Options, extract_options(bound)))
+        return True
     return source.has_streams(decode_options(source.Options, extract_options(spec.source)))
 
 

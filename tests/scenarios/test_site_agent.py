@@ -1,5 +1,6 @@
 """The life of a site, with real processes: joining, commands, outages, refusals and reports."""
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -194,3 +195,36 @@ async def test_postgresql_is_read_only_and_its_slot_is_watched(tmp_path: Path, p
         await wait_until(is_equal, "the copy equals the source", every=0.5)
         await client.delete_task("sales")
         await wait_until(has_no_slot, "the replication slot is dropped", every=0.5)
+
+
+async def test_schemas_files_and_programs_take_commands(tmp_path: Path) -> None:
+    async with start_site_mesh(tmp_path) as mesh:
+        client, site, copy = mesh.client, await mesh.prepare_site("oslo"), mesh.main.root / "all.db"
+        (script := tmp_path / "orders.py").write_text("print('{\"id\": 1}')")
+        grants = {"connections": ["till"], "roots": ["default"], "programs": ["orders"]}
+        site.configure({"urls": [site.link.url], **grants}, f'[exec.programs]\norders = ["{sys.executable}", "{script}"]')
+        await site.start("--upstream", site.upstream_token)
+        add_sale(site, 1)
+        add_sale(site, 2)
+        run_sql(site.root / "till.db", "CREATE TABLE returns AS SELECT * FROM sales")
+        await site.add_connection("till", "sqlite:till.db")
+        schema = build_task("all", {"schema": "main"}, mode="incremental", incremental={"field": "id"})
+        await client.submit_task(schema | {"sink": {"plugin": "sqlite", "path": "all.db", "table": "{stream}"}})
+        await client.submit_task(build_task("orders") | {"source": {"plugin": "exec", "program": "orders"}})
+        await client.submit_task(build_task("late") | {"source": {"plugin": "csv", "path": "late.csv"}})
+        await mesh.wait_for_report("oslo", "orders", lambda seen: seen.delivered_records)
+        await mesh.wait_for_report("oslo", "all", lambda seen: (seen.state, seen.delivered_records) == ("succeeded", 4))
+        await mesh.wait_for_report("oslo", "late", lambda seen: seen.state == "failed")
+
+        (site.root / "late.csv").write_text("id\n1\n")
+        await client.control_task("late", "retry")
+        await mesh.wait_for_report("oslo", "late", lambda seen: seen.delivered_records)
+        for table in ("sales", "returns"):
+            run_sql(site.root / "till.db", f"UPDATE {table} SET card = 'new'")
+        await client.control_task("all", "run", {"full_refresh": True, "streams": ["returns"]})
+
+        async def is_refreshed() -> bool:
+            return run_sql(copy, "SELECT card FROM returns") == [("new",), ("new",)]
+
+        await wait_until(is_refreshed, "the stream is collected again")
+        assert run_sql(copy, "SELECT card FROM sales WHERE id = 1") == [("card-of-customer-1",)]
