@@ -202,7 +202,9 @@ async def test_schemas_files_and_programs_take_commands(tmp_path: Path) -> None:
         client, site, copy = mesh.client, await mesh.prepare_site("oslo"), mesh.main.root / "all.db"
         (script := tmp_path / "orders.py").write_text("print('{\"id\": 1}')")
         grants = {"connections": ["till"], "roots": ["default"], "programs": ["orders"]}
-        site.configure({"urls": [site.link.url], **grants}, f'[exec.programs]\norders = ["{sys.executable}", "{script}"]')
+        site.configure(
+            {"urls": [site.link.url], **grants}, f'[exec.programs]\norders = ["{sys.executable}", "{script}"]'
+        )
         await site.start("--upstream", site.upstream_token)
         add_sale(site, 1)
         add_sale(site, 2)
