@@ -36,12 +36,14 @@ class OpenBuffer(Call[ShardState], name="buffer.open"):
     """Discard the uncommitted data of a shard, and return its checkpoint.
 
     `run`: an encoded `SiteRun` without its numbers. `continues`: the ledger knows earlier runs of this generation.
+    `created_ms`: when the site's own task was created; None if the job does not say.
     """
 
     shard: BufferedShard
     run: bytes
     continues: bool
     is_replay: bool
+    created_ms: int | None
 
 
 class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):

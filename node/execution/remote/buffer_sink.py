@@ -79,8 +79,8 @@ class BufferSink(Sink[Any]):
             version_field=context.version_field,
         )
         self._shard = replace(self._shard, shard=context.shard)
-        continues = bool(job.past and job.past.last_run)
-        call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters))
+        continues, created_ms = bool(job.past and job.past.last_run), job.past.created_ms[0] if job.past else None
+        call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
         self._stored = stored = await self._call_node(call)
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 

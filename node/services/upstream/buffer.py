@@ -89,7 +89,7 @@ class LocalRun(msgspec.Struct):
 class Log(msgspec.Struct, kw_only=True):
     """The state of one stream.
 
-    Collection. `local_generation`: that of the site's task; `generation`, `last_run`: the numbers in the log.
+    Collection. `local_created_ms`, `local_generation`: of the site's task. `generation`, `last_run`: of the log.
     `run`, `replay`: the newest run, and the newest replay of dead letters. `has_begun`, `has_published`: this generation
     has had an entry, or a publication. `stale_generation`: jobs of this generation must wait, because the task is
     about to start over. `is_adopting`: until one is published, each new run takes over from `run`.
@@ -101,6 +101,7 @@ class Log(msgspec.Struct, kw_only=True):
 
     created_ms: int
     definition: Definition | None = None
+    local_created_ms: int | None = None
     local_generation: int | None = None
     generation: int = -1
     last_run: int = 0
@@ -187,6 +188,10 @@ class Buffer:
                 log.local_generation = log.stale_generation = shard.generation
                 log.notice = "the buffer was lost; what it had not delivered is read from the source again"
                 log.notice_at = time.time()
+            if call.created_ms not in (None, log.local_created_ms or call.created_ms):  # it has lost its cursor
+                log.is_adopting = log.run is not None and log.run.run.task_mode != "range"
+                log.local_generation = log.stale_generation = None
+            log.local_created_ms = call.created_ms or log.local_created_ms
             if shard.generation not in (log.stale_generation, log.local_generation):
                 self._begin_generation(key, log, shard.generation, definition)
             if shard.generation != log.stale_generation and not self._find_run(log, shard):

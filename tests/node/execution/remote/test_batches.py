@@ -29,7 +29,7 @@ def describe(value: Any) -> Any:
         return type(value), [(name, describe(item)) for name, item in value.items()], getattr(value, "original", None)
     if isinstance(value, list):
         return list(map(describe, value))
-    return type(value), repr(value), getattr(value, "original", None)
+    return type(value), str(value), getattr(value, "original", None)
 
 
 def send(records: Any) -> Any:

@@ -1,0 +1,305 @@
+"""What sites collect arrives exactly once: through outages, kills, restores and clones. The oracle is a SELECT."""
+
+import asyncio
+import random
+import shutil
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+import pytest_asyncio
+
+from collect_node.schema.sites import SiteTask
+from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.mesh import wait_until
+from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
+Rows = list[tuple[Any, ...]]
+INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}, "schedule": "every 1s"}
+SALES = {"plugin": "sql", "connection": "till", "table": "sales"}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def mesh(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[SiteMesh]:
+    async with start_site_mesh(tmp_path_factory.mktemp("sites")) as started:
+        await started.client.change_settings({"sites.offline_after": 3})
+        yield started
+
+
+class Shops:
+    """Sites with a label of their own, each with a table `sales`."""
+
+    def __init__(self, mesh: SiteMesh, label: str) -> None:
+        self.mesh, self.label, self.sites, self.chance = mesh, label, dict[str, SiteNode](), random.Random(label)
+        self.warehouse = mesh.main.root / f"{label}.db"
+        self.tasks: list[str] = []
+
+    async def open_shop(self, name: str, url: str = "sqlite:///till.db", **upstream: Any) -> SiteNode:
+        site = await self.mesh.start_site(name, {"test": self.label}, {"till": url}, **upstream)
+        run_sql(site.root / "till.db", "CREATE TABLE sales (id INTEGER PRIMARY KEY, item TEXT, price REAL)")
+        self.sites[name] = site
+        return site
+
+    def sell(self, site: SiteNode, count: int, length: int = 6) -> None:
+        rows = [(self.chance.randbytes(length).hex(), self.chance.randrange(1, 10**6) / 8) for _ in range(count)]
+        statement = f"INSERT INTO sales (item, price) VALUES {', '.join(['(?, ?)'] * count)}"  # noqa: S608
+        run_sql(site.root / "till.db", statement, *(value for row in rows for value in row))
+
+    def read_sales(self) -> Rows:
+        query = "SELECT ?, id, item, price FROM sales"
+        return sorted(row for name, at in self.sites.items() for row in run_sql(at.root / "till.db", query, name))
+
+    def read_table(self, table: str) -> Rows:
+        return sorted(run_sql(self.warehouse, f"SELECT _site, id, item, price FROM {table}"))  # noqa: S608
+
+    def build_sink(self, table: str, **options: Any) -> dict[str, Any]:
+        return {"plugin": "sql", "url": f"sqlite:///{self.warehouse.name}", "table": table, **options}
+
+    async def submit(self, name: str, sink: dict[str, Any], **more: Any) -> str:
+        self.tasks.append(name := f"{self.label}-{name}")
+        await self.mesh.client.submit(
+            {"name": name, "sites": {"test": self.label}, "source": SALES, "sink": sink, **more}
+        )
+        return name
+
+    async def wait_until_equal(self, read_copy: Callable[[], Rows], read: Callable[[], Rows] | None = None) -> None:
+        async def is_equal() -> bool:
+            return await asyncio.to_thread(lambda: read_copy() == (read or self.read_sales)())
+
+        try:
+            await wait_until(is_equal, "the copy equals the union of the sites", 120, 0.2)
+        except AssertionError as error:
+            sites = await self.mesh.client.list_sites(label={"test": self.label})
+            raise AssertionError(f"{error}: {len(read_copy())} of {len((read or self.read_sales)())}; {sites}") from None
+
+    async def wait_for_buffer(self, site: SiteNode, task: str, runs: int = 2) -> None:
+        """Wait until more runs have ended at the site itself, so that one of them began after this call."""
+        seen: set[str] = set()
+        async with site.open_client() as client:
+
+            async def has_run() -> bool:
+                tasks = [at async for at in client.iter_tasks()]
+                seen.update(at.last_run.id for at in tasks if task in (at.name or "") and at.last_run)
+                return len(seen) > runs
+
+            await wait_until(has_run, f"runs at {site.name}", 120, 0.2)
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def shops(mesh: SiteMesh, request: pytest.FixtureRequest) -> AsyncIterator[Shops]:
+    shops = Shops(mesh, f"t{len(mesh.sites)}")
+    yield shops
+    for task in shops.tasks:
+        await mesh.client.delete_task(task)
+    for site in mesh.sites:
+        if site.running:
+            await site.kill()
+
+
+def read_parquet(folder: Path) -> Rows:
+    try:
+        return sorted(duckdb.connect().sql(f"SELECT _site, id, item, price FROM '{folder}/**/*.parquet'").fetchall())  # noqa: S608
+    except duckdb.IOException:
+        return []
+
+
+async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -> None:
+    first, second = [await shops.open_shop(name) for name in ("berlin", "paris")]
+    await shops.submit("upsert", shops.build_sink("upserted"), **INCREMENTAL)
+    await shops.submit("full", shops.build_sink("replaced"), schedule="every 2s", expect={"records": 0})
+    await shops.submit("files", {"plugin": "parquet", "path": shops.label, "mode": "append"}, **INCREMENTAL)
+    appends = await shops.submit("append", shops.build_sink("appended", mode="append"), **INCREMENTAL)
+    for step in range(12):
+        site = shops.chance.choice([first, second])
+        shops.sell(site, shops.chance.randrange(1, 300))
+        await asyncio.sleep(shops.chance.random())
+        site.restore_link() if step % 3 else site.cut_link()
+        if step == 6:  # it has no link
+            await shops.wait_for_buffer(site, appends)
+            await site.kill()
+            await site.start()
+    first.restore_link()
+    second.restore_link()
+    for table in ("upserted", "replaced", "appended"):
+        await shops.wait_until_equal(lambda table=table: shops.read_table(table))  # type: ignore[misc]
+    await shops.wait_until_equal(lambda: read_parquet(shops.mesh.main.root / shops.label))
+    await shops.mesh.wait_for_report("paris", appends, lambda at: not at.backlog_records and not at.warnings)
+
+    run_sql(first.root / "till.db", "DELETE FROM sales WHERE id % 2")
+    await shops.wait_until_equal(lambda: shops.read_table("replaced"))
+    await shops.mesh.client.control_task(appends, "run", {"full_refresh": True}, site="berlin")
+    await shops.wait_until_equal(lambda: shops.read_table("appended"))
+
+
+async def test_a_full_buffer_stops_collection_and_drops_nothing(shops: Shops) -> None:
+    site = await shops.open_shop("ship", buffer_size="200kB")
+    task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **INCREMENTAL, limits={"batch_records": 50})
+    shops.sell(site, 1)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    site.cut_link()
+    async with site.open_client() as client:
+
+        async def is_full() -> bool:
+            shops.sell(site, 100, 500)
+            return "is full" in str(await client.list_alerts())
+
+        await wait_until(is_full, "an alert about the buffer", 120, 1)
+    shops.sell(site, 2000, 500)
+    assert sum(file.stat().st_size for file in site.data.glob("buffer.sqlite")) < 1_500_000
+    site.restore_link()
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await shops.mesh.wait_for_report("ship", task, lambda at: not at.backlog_bytes and not at.error)
+
+
+def is_restore_reported(report: SiteTask) -> bool:
+    return any("restored" in warning for warning in report.warnings)
+
+
+@pytest.mark.parametrize("source", [SALES, {"plugin": "sql", "connection": "till", "schema": "main"}], ids=["one", "all"])
+async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[str, Any], tmp_path: Path) -> None:
+    site = await shops.open_shop(f"{shops.label}-restored")
+    task = await shops.submit("sales", shops.build_sink("{stream}", mode="append"), **INCREMENTAL, source=source)
+    shops.sell(site, 100)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    site.cut_link()
+    shops.sell(site, 50)
+    await shops.wait_for_buffer(site, task)
+    await site.kill()
+    shutil.copytree(site.data, tmp_path / "image")
+    site.restore_link()
+    await site.start()
+    for _ in range(2):
+        shops.sell(site, 70)
+        await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await site.kill()
+
+    history = shops.read_sales()  # the till forgets old sales, so loading it again would lose them
+    run_sql(site.root / "till.db", "DELETE FROM sales WHERE id <= 20")
+    shutil.rmtree(site.data)
+    shutil.copytree(tmp_path / "image", site.data)
+    shops.sell(site, 30)
+    await site.start()
+    await shops.mesh.wait_for_report(site.name, task, is_restore_reported)
+    shops.sell(site, 5)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: sorted({*history, *shops.read_sales()}))
+
+
+async def test_a_lost_buffer_is_collected_again(shops: Shops) -> None:
+    site = await shops.open_shop("careless")
+    task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **INCREMENTAL)
+    shops.sell(site, 100)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    site.cut_link()
+    shops.sell(site, 50)
+    await shops.wait_for_buffer(site, task)
+    await site.kill()
+    for file in site.data.glob("buffer.sqlite*"):
+        file.unlink()
+    site.restore_link()
+    await site.start()
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await shops.mesh.wait_for_report(site.name, task, lambda at: at.warnings)
+
+
+@pytest.mark.parametrize("remedy", ["full_refresh", "accept_sink"])
+async def test_a_restored_warehouse_stops_the_delivery(shops: Shops, remedy: str, tmp_path: Path) -> None:
+    site = await shops.open_shop(f"{shops.label}-ahead")
+    task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **INCREMENTAL)
+    shops.sell(site, 10)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    run_sql(shops.warehouse, "VACUUM INTO ?", str(tmp_path / "backup.db"))
+    shops.sell(site, 10)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await shops.mesh.wait_for_report(site.name, task, lambda at: at.delivered_records == 20 and not at.backlog_bytes)
+    restore_database(tmp_path / "backup.db", shops.warehouse)
+    shops.sell(site, 10)
+    report = await shops.mesh.wait_for_report(site.name, task, lambda at: at.blocked)
+    assert "--full-refresh" in (report.error or "")
+    assert len(shops.read_table("sales")) == 10
+
+    await shops.mesh.client.control_task(task, "run", {remedy: True}, site=site.name)
+    expected = [row for row in shops.read_sales() if remedy == "full_refresh" or not 10 < row[1] <= 20]
+    await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: expected)
+    await shops.mesh.wait_for_report(site.name, task, lambda at: not at.error)
+
+
+def restore_database(backup: Path, target: Path) -> None:
+    import contextlib
+    import sqlite3
+
+    with contextlib.closing(sqlite3.connect(backup)) as source, contextlib.closing(sqlite3.connect(target)) as db:
+        source.backup(db)
+
+
+async def test_refused_records_are_dead_letters_at_the_site(shops: Shops, postgresql: str) -> None:
+    site, warehouse = await shops.open_shop("picky"), ScratchDatabase(postgresql)
+    warehouse.run(
+        "CREATE TABLE sales (id bigint, item text, price float8, _site text, PRIMARY KEY (_site, id), "
+        "CONSTRAINT lucky CHECK (id % 13 > 0))"
+    )
+
+    def read_copy() -> Rows:
+        return sorted(tuple(row.values()) for row in warehouse.fetch_rows("SELECT _site, id, item, price FROM sales"))
+
+    shops.sell(site, 100)
+    task = await shops.submit("sales", {"plugin": "sql", "url": warehouse.url, "table": "sales"}, **INCREMENTAL)
+    await shops.wait_until_equal(read_copy, lambda: [row for row in shops.read_sales() if row[1] % 13])
+    await shops.mesh.wait_for_report(site.name, task, lambda at: (at.dead_letters, at.delivered_records) == (7, 93))
+    warehouse.run("ALTER TABLE sales DROP CONSTRAINT lucky")
+    await shops.mesh.client.control_task(task, "retry", {"dead_letters": True})
+    await shops.wait_until_equal(read_copy)
+    await shops.mesh.wait_for_report(site.name, task, lambda at: not at.dead_letters)
+
+
+async def test_a_mirror_follows_through_an_outage_and_a_restore(
+    shops: Shops, postgresql_logical: str, tmp_path: Path
+) -> None:
+    tills = {name: ScratchDatabase(postgresql_logical) for name in ("north", "south")}
+    warehouse, query = ScratchDatabase(postgresql_logical), "SELECT {}, id, amount, at FROM stock"
+    for name, till in tills.items():
+        till.run("CREATE TABLE stock (id int PRIMARY KEY, amount numeric, at timestamptz)")
+        await shops.open_shop(name, till.url)
+
+    def change(name: str) -> None:
+        step, rest = shops.chance.randrange(2, 9), shops.chance.randrange(2)
+        tills[name].run(
+            f"INSERT INTO stock SELECT n, random(), now() FROM generate_series(1, 300, {step}) n ON CONFLICT DO NOTHING",
+            f"UPDATE stock SET amount = amount + 1 WHERE id % {step} = {rest}",
+            f"DELETE FROM stock WHERE id % 7 = {step}",
+        )
+
+    def read_tills() -> Rows:
+        return sorted(tuple(row.values()) for at in tills for row in tills[at].fetch_rows(query.format(f"'{at}' site")))
+
+    def read_copy() -> Rows:
+        rows = warehouse.read_table("stock")
+        return sorted((row["_site"], row["id"], row["amount"], row["at"]) for row in rows)
+
+    change("north")
+    change("south")
+    source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
+    sink = {"plugin": "sql", "url": warehouse.url, "table": "{stream}", "on_delete": "delete"}
+    task, site = await shops.submit("stock", sink, source=source, mode="incremental"), shops.sites["north"]
+    await shops.wait_until_equal(read_copy, read_tills)
+    site.cut_link()
+    tills["north"].run("TRUNCATE stock")
+    change("north")
+    await site.kill()
+    shutil.copytree(site.data, tmp_path / "image")
+    await site.start()
+    for name in ("north", "south", "north"):
+        change(name)
+    site.restore_link()
+    await shops.wait_until_equal(read_copy, read_tills)
+
+    await site.kill()
+    shutil.rmtree(site.data)
+    shutil.copytree(tmp_path / "image", site.data)
+    change("north")
+    await site.start()
+    await shops.mesh.wait_for_report("north", task, is_restore_reported)
+    change("north")
+    await shops.wait_until_equal(read_copy, read_tills)
