@@ -1,8 +1,10 @@
 """What sites collect arrives exactly once: through outages, kills, restores and clones. The oracle is a SELECT."""
 
 import asyncio
+import contextlib
 import random
 import shutil
+import sqlite3
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -89,7 +91,7 @@ class Shops:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def shops(mesh: SiteMesh, request: pytest.FixtureRequest) -> AsyncIterator[Shops]:
+async def shops(mesh: SiteMesh) -> AsyncIterator[Shops]:
     shops = Shops(mesh, f"t{len(mesh.sites)}")
     yield shops
     for task in shops.tasks:
@@ -227,9 +229,6 @@ async def test_a_restored_warehouse_stops_the_delivery(shops: Shops, remedy: str
 
 
 def restore_database(backup: Path, target: Path) -> None:
-    import contextlib
-    import sqlite3
-
     with contextlib.closing(sqlite3.connect(backup)) as source, contextlib.closing(sqlite3.connect(target)) as db:
         source.backup(db)
 

@@ -41,7 +41,10 @@ _MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_
 
 
 class TaskCopy(msgspec.Struct, kw_only=True):
-    """A task with `sites`. `spec`: in its canonical form. `history`: the commands for its sites, oldest first."""
+    """A task with `sites`. `spec`: in its canonical form. `history`: the commands for its sites, oldest first.
+
+    `roots`, `origin`: see `TaskRequirements`.
+    """
 
     revision: int
     commands: int
@@ -50,6 +53,8 @@ class TaskCopy(msgspec.Struct, kw_only=True):
     generation: int
     cancelled: bool
     history: list[CommandSites]
+    roots: dict[str, str] = {}
+    origin: str = ""
 
 
 class ReadSiteTask(Call[TaskCopy], name="site-task"):
@@ -68,7 +73,7 @@ class SiteTaskEntry:
     def __init__(self, notice: TaskNotice, copy: TaskCopy, host: ServiceHost) -> None:
         self.notice, self._copy = notice, copy
         self.id, self.spec = notice.task, msgspec.json.decode(copy.spec, type=TaskSpec)
-        self.name = self.spec.name or self.id
+        self.name, self.roots, self.origin = self.spec.name or self.id, copy.roots, copy.origin
         self._site_spec = {key: at for key, at in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
         self.sink: SinkTraits | None = None
         with contextlib.suppress(Permanent):
@@ -234,6 +239,8 @@ class TaskCatalog:
             generation=reader.effective.generation,
             cancelled=not reader.live_task.recurring,
             history=history,
+            roots=reader.group.roots,
+            origin=reader.group.origin,
         )
 
     @handles

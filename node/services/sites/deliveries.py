@@ -1,13 +1,13 @@
 """The route through which sites deliver their buffers. It passes their bytes to a session, and decodes none of them."""
 
 import time
-from typing import Annotated, Protocol
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
 
 from collect_node.schema.sites import DELIVERY_PATH
-from collect_node.schema.spec import Limits, TaskSpec
+from collect_node.schema.spec import Limits
 from node.api.request import read_body
 from node.api.route import post
 from node.api.signature import Param
@@ -16,6 +16,8 @@ from node.execution.plugin_calls import MAX_SESSION_BYTES, ExchangeSession, Open
 from node.execution.remote.deliveries import DeliveryReply
 from node.problems import build_refusal
 from node.service import ServiceHost
+from node.services.sites.catalog import SiteTaskEntry
+from node.services.sites.directory import SiteDirectory
 from sharding.ownership import NO_TOKEN
 
 BINARY = "application/octet-stream"
@@ -25,14 +27,10 @@ PENALTY_SECONDS = 5.0
 """For how long a site may open no session after it has sent malformed data."""
 
 
-class Directory(Protocol):
-    pass
-
-
 class DeliveryRoutes:
     tag = "sites"
 
-    def __init__(self, host: ServiceHost, directory) -> None:
+    def __init__(self, host: ServiceHost, directory: SiteDirectory) -> None:
         self._host, self._directory = host, directory
         self._barred_until: dict[str, float] = {}
 
@@ -54,22 +52,22 @@ class DeliveryRoutes:
     ) -> web.Response:
         """Send a part of the buffer of a site to the sink of a task. Only sites use this operation."""
         site = self._directory.authenticate_site(request)
-        spec = await self._directory.find_assigned_task(site, task)
+        assigned = await self._directory.find_assigned_task(site, task)
         data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
         await self._directory.limit_bytes(site, len(data))
-        session = session or await self._open_session(site.name, task, spec)
+        session = session or await self._open_session(site.name, assigned)
         output = await self._exchange_data(ExchangeSession(session, data, wait, site.name))
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
         return web.Response(body=msgspec.msgpack.encode(DeliveryReply(session, output)), content_type=BINARY)
 
-    async def _open_session(self, site: str, task: str, spec: TaskSpec) -> str:
+    async def _open_session(self, site: str, task: SiteTaskEntry) -> str:
         if (wait := self._barred_until.get(site, 0) - time.monotonic()) > 0:
             raise build_refusal(429, "site-limit", f"the site {site} has sent malformed data", retry_after=wait)
+        spec, key = task.spec, JobKey(task.id, "", "receive")
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
-        key = JobKey(task, "", "receive")
         job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, legacy=False, site=site)
-        return await self._host.rpc.call_local(OpenSession(job, owner=site))
+        return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
 
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
         output, began = await self._host.rpc.call_local(call), time.monotonic()

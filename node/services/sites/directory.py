@@ -10,12 +10,11 @@ from collections import defaultdict
 from aiohttp import web
 
 from collect_node.schema.sites import ENROLL_PATH, INSTANCE_HEADER, SITE_PATH
-from collect_node.schema.spec import TaskSpec
 from node.clock import read_boottime
 from node.problems import Refused, build_refusal
 from node.security.site_tokens import CREDENTIAL_PREFIX, hash_credential
 from node.service import ServiceHost
-from node.services.sites.catalog import TaskCatalog
+from node.services.sites.catalog import SiteTaskEntry, TaskCatalog
 from node.services.sites.records import SiteRecord, SiteRecords
 from node.services.sites.settings import BYTE_RATE, INTERVAL, MAX_BODY, OFFLINE_AFTER, REQUEST_RATE
 from node.services.sites.sightings import Sighting, Sightings
@@ -157,9 +156,9 @@ class SiteDirectory:
         self._sightings.add(seen)
         return site
 
-    async def find_assigned_task(self, site: SiteRecord, task_id: str) -> TaskSpec:
-        """Return the current spec of a task. Raises Refused: 404 unless it is assigned to the site, or 503."""
-        return (await self._catalog.find_task(site, task_id)).spec
+    async def find_assigned_task(self, site: SiteRecord, task_id: str) -> SiteTaskEntry:
+        """Return the current state of a task. Raises Refused: 404 unless it is assigned to the site, or 503."""
+        return await self._catalog.find_task(site, task_id)
 
     async def limit_bytes(self, site: SiteRecord, size: int) -> None:
         """Wait until the site may send `size` more bytes. Raises Refused: 429 if that takes too long, or 413."""
