@@ -49,6 +49,7 @@ from node.execution.trial import read_short_sample
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.registry import format_plugin_error
+from plugins.upstream import BUFFER_PREFIX
 from state.facts import merge_schema_changes
 
 MAX_MESSAGE_LENGTH = 1000
@@ -409,6 +410,7 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     An exception that is not a CollectError may be temporary, so it is retryable.
     """
     reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
+    step = "buffer" if step.startswith(f"sink {BUFFER_PREFIX}") else step
     text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
     match error:

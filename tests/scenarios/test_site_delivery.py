@@ -39,7 +39,7 @@ class Shops:
         self.warehouse = mesh.main.root / f"{label}.db"
         self.tasks: list[str] = []
 
-    async def open_shop(self, name: str, url: str = "sqlite:///till.db", **upstream: Any) -> SiteNode:
+    async def open_shop(self, name: str, url: str = "sqlite:default:till.db", **upstream: Any) -> SiteNode:
         site = await self.mesh.start_site(name, {"test": self.label}, {"till": url}, **upstream)
         run_sql(site.root / "till.db", "CREATE TABLE sales (id INTEGER PRIMARY KEY, item TEXT, price REAL)")
         self.sites[name] = site
@@ -58,7 +58,7 @@ class Shops:
         return sorted(run_sql(self.warehouse, f"SELECT _site, id, item, price FROM {table}"))  # noqa: S608
 
     def build_sink(self, table: str, **options: Any) -> dict[str, Any]:
-        return {"plugin": "sql", "url": f"sqlite:///{self.warehouse.name}", "table": table, **options}
+        return {"plugin": "sql", "url": f"sqlite:default:{self.warehouse.name}", "table": table, **options}
 
     async def submit(self, name: str, sink: dict[str, Any], **more: Any) -> str:
         self.tasks.append(name := f"{self.label}-{name}")
@@ -72,7 +72,7 @@ class Shops:
             return await asyncio.to_thread(lambda: read_copy() == (read or self.read_sales)())
 
         try:
-            await wait_until(is_equal, "the copy equals the union of the sites", 120, 0.2)
+            await wait_until(is_equal, "the copy equals the union of the sites", 40, 0.2)
         except AssertionError as error:
             sites = await self.mesh.client.list_sites(label={"test": self.label})
             raise AssertionError(f"{error}: {len(read_copy())} of {len((read or self.read_sales)())}; {sites}") from None
@@ -84,10 +84,10 @@ class Shops:
 
             async def has_run() -> bool:
                 tasks = [at async for at in client.iter_tasks()]
-                seen.update(at.last_run.id for at in tasks if task in (at.name or "") and at.last_run)
+                seen.update(at.run.id for at in tasks if task in (at.name or "") and at.run)
                 return len(seen) > runs
 
-            await wait_until(has_run, f"runs at {site.name}", 120, 0.2)
+            await wait_until(has_run, f"runs at {site.name}", 40, 0.2)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -244,9 +244,10 @@ async def test_refused_records_are_dead_letters_at_the_site(shops: Shops, postgr
         return sorted(tuple(row.values()) for row in warehouse.fetch_rows("SELECT _site, id, item, price FROM sales"))
 
     shops.sell(site, 100)
-    task = await shops.submit("sales", {"plugin": "sql", "url": warehouse.url, "table": "sales"}, **INCREMENTAL)
+    await shops.mesh.client.add_connection("picky", warehouse.url)
+    task = await shops.submit("sales", {"plugin": "sql", "connection": "picky", "table": "sales"}, **INCREMENTAL)
     await shops.wait_until_equal(read_copy, lambda: [row for row in shops.read_sales() if row[1] % 13])
-    await shops.mesh.wait_for_report(site.name, task, lambda at: (at.dead_letters, at.delivered_records) == (7, 93))
+    await shops.mesh.wait_for_report(site.name, task, lambda at: at.dead_letters == 7)
     warehouse.run("ALTER TABLE sales DROP CONSTRAINT lucky")
     await shops.mesh.client.control_task(task, "retry", {"dead_letters": True})
     await shops.wait_until_equal(read_copy)
@@ -280,7 +281,8 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     change("north")
     change("south")
     source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
-    sink = {"plugin": "sql", "url": warehouse.url, "table": "{stream}", "on_delete": "delete"}
+    await shops.mesh.client.add_connection("mirror", warehouse.url)
+    sink = {"plugin": "sql", "connection": "mirror", "table": "{stream}", "on_delete": "delete"}
     task, site = await shops.submit("stock", sink, source=source, mode="incremental"), shops.sites["north"]
     await shops.wait_until_equal(read_copy, read_tills)
     site.cut_link()

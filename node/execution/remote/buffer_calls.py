@@ -32,8 +32,8 @@ class ShardState(msgspec.Struct, frozen=True, array_like=True):
     max_cursor: bytes = b"null"
 
 
-class OpenBuffer(Call[ShardState], name="buffer.open"):
-    """Discard the uncommitted data of a shard, and return its checkpoint.
+class OpenBuffer(Call[tuple[ShardState, int]], name="buffer.open"):
+    """Discard the uncommitted data of a shard, and return its checkpoint and the size of the buffer.
 
     `run`: an encoded `SiteRun` without its numbers. `continues`: the ledger knows earlier runs of this generation.
     `created_ms`: when the site's own task was created; None if the job does not say.

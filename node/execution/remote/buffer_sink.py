@@ -32,6 +32,7 @@ CHUNK_BYTES = 1 << 20
 """Compressed bytes that are sent to the node at once."""
 COMMIT_WEIGHT = 32 << 20
 """The sink asks for a commit at about this many bytes in the memory of the receiver."""
+_COMMITS_IN_BUFFER = 16
 _RECORD_WEIGHT = 8
 """How much more memory records take as Python objects than as MessagePack."""
 _RETRY_DELAY, _PATIENCE = 2.0, 10 * 365 * 86_400.0
@@ -55,7 +56,7 @@ class BufferSink(Sink[Any]):
             definition=(table.get("generation", 0), job.stream.identity if job.stream else ""),
         )
         self._stored = calls.ShardState()
-        self._is_full = False
+        self._is_full, self._commit_bytes = False, 0
         self._begin_entry()
 
     def _begin_entry(self) -> None:
@@ -64,7 +65,8 @@ class BufferSink(Sink[Any]):
 
     @property
     def needs_commit(self) -> bool:
-        return self._is_full or self._pending.weight >= COMMIT_WEIGHT
+        is_large = self._pending.weight >= COMMIT_WEIGHT or self._offset + len(self._frames) >= self._commit_bytes
+        return self._is_full or is_large
 
     async def open(self, context: SinkContext) -> Checkpoint:
         job = self._job
@@ -81,7 +83,8 @@ class BufferSink(Sink[Any]):
         self._shard = replace(self._shard, shard=context.shard)
         continues, created_ms = bool(job.past and job.past.last_run), job.past.created_ms[0] if job.past else None
         call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
-        self._stored = stored = await self._call_node(call)
+        stored, buffer_bytes = await self._call_node(call)
+        self._stored, self._commit_bytes = stored, buffer_bytes // _COMMITS_IN_BUFFER
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 import pyarrow as pa
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Source, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
 from collect_node.plugin.context import SITE
 from collect_node.schema.spec import TaskSpec
@@ -66,7 +66,7 @@ class SiteRules:
     def check_run(self, run: SiteRun) -> None:
         spec, table = self._spec, self._spec.sink[0]
         if run.stream:
-            if not streams.has_several_streams(spec, self._source):
+            if self._source.has_streams is Source.has_streams or self._label not in ("", run.stream):
                 raise _refuse(f"the stream {run.stream!r}")
             self._check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):

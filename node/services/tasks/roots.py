@@ -1,5 +1,6 @@
 """Which folders of this node a task uses, and what its user should know about them."""
 
+import re
 from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Effect, Plugin, Sink
@@ -17,6 +18,8 @@ from node.spec.streams import list_all_transforms
 from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
+_MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
+
 
 class TaskRoots:
     def __init__(self, core: Core, registry: Registry, health: NodeHealth) -> None:
@@ -24,7 +27,8 @@ class TaskRoots:
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
-        names = {name for checked in specs if b'"path"' in checked.data for name in self._list_root_names(checked.spec)}
+        with_paths = (checked for checked in specs if _MAY_HAVE_PATH.search(checked.data))
+        names = {name for checked in with_paths for name in self._list_root_names(checked.spec)}
         own = self._health.roots
         own = own if names <= own.keys() else self._health.find_peer_roots() | own
         return {name: own[name][1] for name in sorted(names) if name in own}

@@ -46,6 +46,8 @@ IDLE_DELAY = 30.0
 """Seconds for which the checkpoints of an idle change stream stay in the buffer, so that one session takes several."""
 ROOM_TIMEOUT = 8.0
 """Seconds for which a shard waits for room in the buffer, before it stops and is tried again."""
+MIN_COMMIT_LIMIT = 8 << 20
+"""Bytes that one commit may have even if the buffer is smaller. A batch of the default size has less."""
 REFRESH_INTERVAL = 120.0
 """Seconds after which a task that has not started over is asked again."""
 
@@ -164,7 +166,7 @@ class Forwarder:
         return self._buffer, assignment
 
     @handles
-    async def _open_shard(self, call: calls.OpenBuffer) -> calls.ShardState:
+    async def _open_shard(self, call: calls.OpenBuffer) -> tuple[calls.ShardState, int]:
         shard, key = call.shard, (call.shard.task, call.shard.stream)
         buffer, assignment = self._authorize_shard(shard)
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
@@ -172,7 +174,7 @@ class Forwarder:
         refreshes = sum(count for name, count in assignment.stream_refreshes.items() if matches_stream(name, key[1]))
         definition, before = (assignment.created_ms, *shard.definition, refreshes), buffer.logs.get(key)
         try:
-            return await self._call_buffer(buffer.open_shard, call, definition, accepts=assignment.accepts)
+            return await self._call_buffer(buffer.open_shard, call, definition, accepts=assignment.accepts), self._limit
         finally:
             self._has_new_log.set()
             if before and before.local_generation != shard.generation and key in self._deliveries:
@@ -181,8 +183,8 @@ class Forwarder:
     @handles
     async def _append_data(self, call: calls.AppendBuffer) -> calls.BufferAnswer:
         buffer, _ = self._authorize_shard(call.shard)
-        if call.offset > self._limit and (call.commit is None or call.offset > self._limit * 2):
-            detail = f"a single commit needs more than the whole buffer of {self._limit:,} bytes"
+        if call.offset > max(self._limit, MIN_COMMIT_LIMIT):
+            detail = f"a single batch or transaction needs more than the whole buffer of {self._limit:,} bytes"
             await self._call_buffer(buffer.abort_commit, call.shard)
             raise build_refusal(413, "buffer-size", f"{detail}; raise upstream.buffer_size at the site")
         if call.data and not call.offset:
