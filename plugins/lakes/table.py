@@ -229,9 +229,11 @@ class LakeTable(ABC, Generic[OptionsT]):
         """Return the type in which the format stores a type. `load` must report the same one.
 
         Default: signed integers, microseconds, and text for what few query engines have. It calls itself for the parts
-        of nested types. A struct is text if it has no fields, or two whose names differ only in case.
+        of nested types. A struct is text if it has no fields, two whose names differ only in case, or a name with a
+        NUL character, which the Arrow C interface cannot pass to a reader.
         """
-        if source.children and len({child.name.lower() for child in source.children}) == len(source.children):
+        names = {child.name.lower() for child in source.children if "\0" not in child.name}
+        if source.children and len(names) == len(source.children):
             children = tuple(Field(child.name, cls.choose_type(child.type)) for child in source.children)
             children = tuple(Field(at.name, types.TEXT) if at.type == types.NULL else at for at in children)
             return Type(source.kind, children=children)
