@@ -213,12 +213,16 @@ class SessionOutput(msgspec.Struct, array_like=True):
 
 
 class ExchangeSession(Call[SessionOutput], name="session.exchange"):
-    """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute."""
+    """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute.
+
+    `number`: counts the calls from 0, if they may be repeated or lost on their way. A wrong one ends the session.
+    """
 
     session: str
     data: bytes = b""
     wait: bool = False
     owner: str = ""
+    number: int | None = None
 
 
 class CloseSession(Call[None], name="session.close"):

@@ -63,6 +63,7 @@ class _Session:
     caller: str
     input: list[bytes] = field(default_factory=list)
     output: bytearray = field(default_factory=bytearray)
+    next_number: int = 0
     is_closed: bool = False
     report: JobReport | None = None
 
@@ -148,6 +149,10 @@ class SessionService(Service):
             raise build_refusal(410, "session-ended", "the session has ended; open a new one")
         if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
             raise build_refusal(429, "busy", "the sink has not read the earlier data yet")
+        if call.number not in (None, session.next_number):
+            self._close(session)
+            raise build_refusal(410, "session-ended", "a request of the session was lost or repeated; open a new one")
+        session.next_number += call.number is not None
         session.input += [call.data] if call.data else []
         session.used_at = time.monotonic()
         self._notify(session)

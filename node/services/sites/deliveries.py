@@ -47,6 +47,7 @@ class DeliveryRoutes:
         request: web.Request,
         task: Annotated[str, Param("The id of an assigned task.")],
         session: Annotated[str, Param("From the previous answer. Without it, a session is opened.")] = "",
+        number: Annotated[int, Param("Counts the requests of the session, from 0.")] = 0,
         *,
         wait: Annotated[bool, Param("Wait a few seconds for the sink to answer.")] = False,
     ) -> web.Response:
@@ -56,7 +57,7 @@ class DeliveryRoutes:
         data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
         await self._directory.limit_bytes(site, len(data))
         session = session or await self._open_session(site.name, assigned)
-        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name))
+        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name, number))
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
         return web.Response(body=msgspec.msgpack.encode(DeliveryReply(session, output)), content_type=BINARY)
@@ -74,6 +75,6 @@ class DeliveryRoutes:
         while call.wait and 0 < len(output.data) < MAX_SESSION_BYTES and not output.has_ended:
             if time.monotonic() - began > GATHER_SECONDS:
                 break
-            more = await self._host.rpc.call_local(msgspec.structs.replace(call, data=b""))
+            more = await self._host.rpc.call_local(msgspec.structs.replace(call, data=b"", number=None))
             output = msgspec.structs.replace(more, data=output.data + more.data)
         return output

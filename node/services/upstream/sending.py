@@ -90,7 +90,8 @@ class Sender:
             body = b"" if output.is_full else bytes(unsent[: self.request_bytes])
             del unsent[: len(body)]
             reply = await self._post_body(body, query if has_more or unsent else {**query, "wait": "true"})
-            query["session"], output = reply.session, reply.output
+            query |= {"session": reply.session, "number": str(int(query.get("number", 0)) + 1)}
+            output = reply.output
             for message in reader.feed(output.data):
                 await on_message(message)
         return output
