@@ -14,11 +14,12 @@ Lifetime = Annotated[float, Meta(ge=1, le=90 * 86_400, description='Seconds, or 
 
 
 class AlertExample(msgspec.Struct, frozen=True):
-    """A task or node that an alert is about. For a task, `task` is its id."""
+    """A task, node or site that an alert is about. For a task, `task` is its id. For a site, `site` is its name."""
 
     name: str
     text: str
     task: str | None = None
+    site: str | None = None
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,7 +27,7 @@ class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):
 
     - `rule`: the name of a built-in rule, such as "failed", or of your own rule.
     - `tenant`: null if the problem concerns the whole mesh.
-    - `count`, `muted`: the number of affected tasks or nodes, and how many of them are silenced by name.
+    - `count`, `muted`: the number of affected tasks, nodes or sites, and how many of them are silenced by name.
     - `examples`: up to ten of them.
     """
 

@@ -137,6 +137,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     - `tasks`: the number of tasks in each state. A scheduled task whose last run failed counts as failed.
     - `warnings`: the concerns of `health`, as sentences.
     - `tenant`: the tenant of your token. If it is set, all numbers cover only this tenant.
+    - `sites`: the number of sites, in any state.
     """
 
     id: str
@@ -151,6 +152,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     health: MeshHealth | None = None
     tenant: str | None = None
+    sites: int = 0
 
 
 class MeshOverview(Cluster, kw_only=True):

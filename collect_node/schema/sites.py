@@ -198,6 +198,36 @@ class SiteTask(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
 
 
+class SiteProblem(msgspec.Struct, kw_only=True):
+    """Something that is wrong with a site.
+
+    - `status`: "offline", "buffer full", "buffer nearly full", "blocked" or "not delivering" for its delivery,
+      "refused" or "failing" for its collection, "dead letters", or "warning".
+    - `text`: what is wrong, and what to do. It may quote the site, so never treat it as markup.
+    - `task`: the id of the task, or null if it concerns all tasks of the site.
+    """
+
+    status: str
+    text: str
+    task: str | None = None
+
+
+class SiteSummary(msgspec.Struct, kw_only=True):
+    """The sites of a task, taken together.
+
+    - `statuses`: the number of sites with each status, the most serious first.
+    - `data_age`: the highest of all sites. The other figures are sums.
+    """
+
+    count: int = 0
+    statuses: dict[str, int] = {}
+    backlog_records: int = 0
+    backlog_bytes: int = 0
+    data_age: float | None = None
+    delivered_records: int = 0
+    dead_letters: int = 0
+
+
 class Site(msgspec.Struct, kw_only=True):
     """A site of this mesh.
 
@@ -207,6 +237,8 @@ class Site(msgspec.Struct, kw_only=True):
     - `buffer_bytes`, `buffer_limit`: how much of its buffer is used, and its size.
     - `buffer_full`: collection waits for room in the buffer.
     - `warnings`: for example that a clone of the site was refused.
+    - `problems`: all that is wrong with the site and its `tasks`, the most serious first.
+    - `status`: that of the first problem. Without one, it is `state`, or "paused" if all its tasks are paused.
     """
 
     name: str
@@ -225,6 +257,8 @@ class Site(msgspec.Struct, kw_only=True):
     buffer_full: bool = False
     warnings: list[str] = []
     tasks: list[SiteTask] = []
+    problems: list[SiteProblem] = []
+    status: str = "invited"
 
 
 class SiteInvitation(msgspec.Struct, kw_only=True):
@@ -233,6 +267,7 @@ class SiteInvitation(msgspec.Struct, kw_only=True):
     - `token`: for `collect-node --upstream`. It works once, and only this answer contains it.
     - `urls`: the addresses that the site will dial.
     - `warnings`: for example that only this host can reach those addresses.
+    - `command`: starts the site with this token.
     """
 
     site: Site
@@ -240,3 +275,4 @@ class SiteInvitation(msgspec.Struct, kw_only=True):
     expires_at: str
     urls: list[str]
     warnings: list[str] = []
+    command: str = ""

@@ -6,6 +6,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from collect_node.schema.sites import SiteSummary
+
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
 NO_NODE = "no node can run it"
@@ -197,6 +199,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
     - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
     - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
+    - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
     """
 
     id: str
@@ -230,6 +233,7 @@ class Task(msgspec.Struct, kw_only=True):
     source: TaskEndpoint | None = None
     sinks: list[TaskEndpoint] = []
     recent_runs: list[RecentRun] = []
+    sites: SiteSummary | None = None
 
 
 def explain_reload(ref: str) -> str:

@@ -140,8 +140,8 @@ def create_silence(
 
     Args:
         rule: Only this rule: failed, quarantined, blocked, stalled, dead_letters, late, anomaly, health, plugin,
-            manual, or a rule of your own.
-        tasks: Only tasks with this name; * stands for any text.
+            manual, site_offline or another rule for sites, or a rule of your own.
+        tasks: Only tasks or sites with this name; * stands for any text.
         tenant: Only this tenant.
         everything: All alerts.
         reason: Why, for your colleagues.

@@ -9,6 +9,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
+from collect_node.site_status import format_summary
 from node.cli.failures import USAGE, CommandError, UsageError, build_refusal_error, choose_refusal_code, sanitize_text
 from node.cli.output import format_changes, print_warning
 from node.cli.session import (
@@ -23,6 +24,7 @@ from node.cli.session import (
     parse_value,
     report_refusals,
 )
+from node.cli.sites import fetch_site_summaries
 from node.cli.spec_files import Specs, read_spec_files
 from node.problems import build_validation_error
 from node.spec.problems import InvalidSpec, diff_specs
@@ -152,11 +154,14 @@ async def send_each_spec(
 async def _apply_spec(client: AsyncClient, spec: dict[str, Any]) -> None:
     """Replace the task, or submit it if it is new."""
     before, after = await client.apply_task(spec)
+    await fetch_site_summaries(client, [after])
     if before:
         _print_task_changes(before, after)
     else:
         print(f"{sanitize_text(after.name or after.id)}: submitted")
         print_task_warnings(after)
+    if after.sites and after.sites.count:
+        print(f"{sanitize_text(after.name or after.id)}: runs at {format_summary(after.sites)}")
 
 
 def _print_task_changes(before: Task, after: Task) -> None:

@@ -5,7 +5,9 @@ anything.
 """
 
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
+from operator import methodcaller
 from pathlib import Path
 from time import monotonic
 from typing import Annotated, Any, Literal
@@ -16,11 +18,13 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError, WaitTimeout
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, is_selected
+from collect_node.site_status import format_names
 from node.cli.change import print_task_warnings
 from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
 from node.cli.output import OutputFormat, format_table, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
+    AtSite,
     Endpoint,
     Flag,
     Ids,
@@ -33,6 +37,7 @@ from node.cli.session import (
     report_refusals,
 )
 from node.cli.show import RunOutcome, build_short_task_row, print_tasks
+from node.cli.sites import refuse_waiting
 from node.cli.spec_files import read_input
 from node.cli.watch import follow_runs, get_task_label, parse_timeout
 from state.envelope import chunk_by_size
@@ -75,10 +80,15 @@ class ControlRequest:
     endpoint: Endpoint
     deadline: float | None = None
     """For --wait: the time of `monotonic` until which to wait."""
+    site: str | None = None
 
 
 def pause_tasks(
-    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+    *ids: Ids,
+    site: AtSite = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Pause tasks. When you resume them, they continue where they stopped.
 
@@ -87,11 +97,15 @@ def pause_tasks(
         collect task pause weather
         collect task pause --state running --tenant sales
     """
-    return _control_tasks(ids, ControlRequest("pause", {}, selection, output, endpoint))
+    return _control_tasks(ids, ControlRequest("pause", {}, selection, output, endpoint, site=site))
 
 
 def resume_tasks(
-    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+    *ids: Ids,
+    site: AtSite = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Resume paused tasks.
 
@@ -100,7 +114,7 @@ def resume_tasks(
         collect task resume weather
         collect task resume --state paused --yes
     """
-    return _control_tasks(ids, ControlRequest("resume", {}, selection, output, endpoint))
+    return _control_tasks(ids, ControlRequest("resume", {}, selection, output, endpoint, site=site))
 
 
 def cancel_tasks(
@@ -121,6 +135,7 @@ def run_tasks(
     full_refresh: Flag = False,
     stream: RepeatedOption = (),
     accept_sink: Flag = False,
+    site: AtSite = None,
     wait: Flag = False,
     timeout: str | None = None,
     selection: TaskSelection = NO_SELECTION,
@@ -153,7 +168,8 @@ def run_tasks(
     options = {"full_refresh": full_refresh, "accept_sink": accept_sink, "streams": list(stream)}
     given = {name: chosen for name, chosen in options.items() if chosen}
     deadline = monotonic() + parse_timeout(timeout, wait=wait)
-    return _control_tasks(ids, ControlRequest("run", given, selection, output, endpoint, deadline if wait else None))
+    request = ControlRequest("run", given, selection, output, endpoint, deadline if wait else None, site)
+    return _control_tasks(ids, request)
 
 
 def retry_tasks(
@@ -166,6 +182,7 @@ def retry_tasks(
     file: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
     code: RepeatedOption = (),
     letter: Annotated[RepeatedOption, Parameter(name="--id")] = (),
+    site: AtSite = None,
     wait: Flag = False,
     timeout: str | None = None,
     selection: TaskSelection = NO_SELECTION,
@@ -209,7 +226,8 @@ def retry_tasks(
         arguments["dead_letters"] = True
     given = {name: value for name, value in arguments.items() if value is not None}
     deadline = monotonic() + parse_timeout(timeout, wait=wait)
-    return _control_tasks(ids, ControlRequest("retry", given, selection, output, endpoint, deadline if wait else None))
+    request = ControlRequest("retry", given, selection, output, endpoint, deadline if wait else None, site)
+    return _control_tasks(ids, request)
 
 
 def delete_tasks(
@@ -236,6 +254,8 @@ def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
         raise UsageError("name at least one task, or choose tasks with --state, --tenant, --name or --all")
     if request.deadline is not None and not ids:
         raise UsageError("--wait needs the names of the tasks, not a filter")
+    if request.site is not None and not (ids and request.site):
+        raise UsageError("--site needs the name of a site, and the names of the tasks instead of a filter")
     return _control_by_ids(ids, request) if ids else _control_by_filter(request)
 
 
@@ -244,6 +264,8 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
 
     async def apply_to_each_task(client: AsyncClient) -> tuple[list[Task], list[str]]:
         done, refused = list[Task](), list[str]()
+        if request.deadline is not None:
+            await _require_local_runs(client, ids, request)
         for ref in ids:
             try:
                 done += await _apply_action(client, ref, request)
@@ -260,7 +282,7 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
         for task in done:
             print(f"{get_task_label(task)} deleted")
     elif done and request.deadline is None:
-        print_tasks(done, request.output)
+        _print_changed_tasks(done, request)
     if done:
         _note_changed_policy(request)
     for task in done:
@@ -269,6 +291,31 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     if request.deadline is None or not done:
         return code
     return follow_runs(request.endpoint, done, request.output, timeout=request.deadline - monotonic()) or code
+
+
+async def _require_local_runs(client: AsyncClient, ids: tuple[str, ...], request: ControlRequest) -> None:
+    """Refuse --wait for a task with `sites`, before anything is started."""
+    if request.site:
+        raise refuse_waiting(ids[0])
+    for ref in ids:
+        with suppress(ProblemError):  # the action reports it
+            if any("sites" in task.spec for task in await client.find_tasks(ref, tenant=request.selection.tenant)):
+                raise refuse_waiting(ref)
+
+
+def _print_changed_tasks(tasks: list[Task], request: ControlRequest) -> None:
+    """Print the tasks. For a task with `sites`, say which sites get the command, and when."""
+    at_sites = [task for task in tasks if "sites" in task.spec and request.output == "table"]
+    if others := [task for task in tasks if task not in at_sites]:
+        print_tasks(others, request.output)
+    for task in at_sites:
+        listed = call_mesh(request.endpoint, methodcaller("list_sites", task=task.id))
+        sites = [site for site in listed if request.site in (None, site.name)]
+        line = f"{get_task_label(task)}: {request.action} requested at "
+        line += request.site or format_count(len(sites), "site")
+        if absent := [site.name for site in sites if site.state != "online"]:
+            line += f"; it reaches {format_names(absent)} when next connected"
+        print(line)
 
 
 async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) -> list[Task]:
@@ -281,7 +328,7 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
     for task in await client.find_tasks(ref, tenant=request.selection.tenant):
         for arguments in _split_arguments(request.arguments):
             try:
-                done[task.id] = await client.control_task(task.id, request.action, arguments)
+                done[task.id] = await client.control_task(task.id, request.action, arguments, site=request.site)
             except ProblemError as error:
                 refused = error
     if refused is not None and (not done or refused.problem.status != CONFLICT):

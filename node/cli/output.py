@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.cli.failures import format_json, sanitize_text
 
 T = TypeVar("T")
@@ -22,6 +23,9 @@ COLOURS = {
     "running": 36,
     "succeeded": 32,
     "alive": 32,
+    "online": 32,
+    **dict.fromkeys(PROBLEM_RULES, 33),
+    **dict.fromkeys(CRITICAL, 31),
     "partial": 33,
     "suspect": 33,
     "paused": 35,

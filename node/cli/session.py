@@ -62,26 +62,48 @@ class Endpoint:
 
 def complete_task_name(context: "CompletionContext") -> list[str]:
     """List the names of tasks that begin with the word being typed, for tab completion. Errors are not shown."""
+
+    async def list_names(client: AsyncClient, tenant: str | None) -> list[str]:
+        page = await client.list_tasks(name=f"{context.incomplete}*", tenant=tenant, limit=200)
+        return sorted({task.name for task in page.items if task.name})
+
+    return _fetch_completions(context, list_names)
+
+
+def complete_site_name(context: "CompletionContext") -> list[str]:
+    """List the names of sites that begin with the word being typed."""
+
+    async def list_names(client: AsyncClient, tenant: str | None) -> list[str]:
+        return [at.name for at in await client.list_sites(tenant=tenant) if at.name.startswith(context.incomplete)]
+
+    return _fetch_completions(context, list_names)
+
+
+def _fetch_completions(
+    context: "CompletionContext", list_names: Callable[[AsyncClient, str | None], Awaitable[list[str]]]
+) -> list[str]:
     typed = {
         name: option.value
         for name in ("--url", "--token-file", "--context", "--tenant")
         if (option := context.get(name))
     }
-    urls, tenant = typed.get("--url") or None, typed.get("--tenant")
 
-    async def list_names() -> list[str]:
+    async def fetch_names() -> list[str]:
+        urls = typed.get("--url") or None
         client = AsyncClient(urls, token_file=typed.get("--token-file"), context=typed.get("--context"))
         async with client, asyncio.timeout(COMPLETION_TIMEOUT):
-            page = await client.list_tasks(name=f"{context.incomplete}*", tenant=tenant, limit=200)
-        return sorted({task.name for task in page.items if task.name})
+            return await list_names(client, typed.get("--tenant"))
 
-    return asyncio.run(list_names())
+    return asyncio.run(fetch_names())
 
 
 _TASK_ARGUMENT = Parameter(name="id", completer=complete_task_name)
 Ids = Annotated[str, _TASK_ARGUMENT, Parameter(help="Tasks, each by id, unique prefix of an id, or name.")]
 Ref = Annotated[str, _TASK_ARGUMENT, Parameter(help="The task: its id, a unique prefix of the id, or its name.")]
 Tenant = Annotated[str | None, Parameter(help="The tenant of a task that is given by name.")]
+AtSite = Annotated[
+    str | None, Parameter(help="For a task with `sites`: act only at this site.", completer=complete_site_name)
+]
 Output = Annotated[OutputFormat, Parameter(name=["-o", "--output"], help="Output format.")]
 Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confirmation.")]
 DEFAULT_ENDPOINT = Endpoint()

@@ -23,7 +23,8 @@ from collect_node.schema.tasks import (
     Task,
     TaskPage,
 )
-from node.cli.failures import UsageError, sanitize_text
+from collect_node.site_status import format_summary, list_problem_lines
+from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.output import (
     format_pairs,
     format_table,
@@ -44,6 +45,7 @@ from node.cli.session import (
     ask_confirmation,
     call_mesh,
 )
+from node.cli.sites import MAX_ROWS, print_sites
 from node.error_summary import summarize_errors
 from node.spec.units import format_duration
 
@@ -117,13 +119,14 @@ def show_task(
     shards: Flag = False,
     coverage: Flag = False,
     spec: Flag = False,
+    sites: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Show one task: its state, runs, shards, coverage or specification.
 
-    If the task has `sinks`, it shows the state of each. For example:
+    If the task has `sinks`, it shows the state of each. If it has `sites`, it shows a row for each site. For example:
 
         collect show weather
         collect show weather --coverage
@@ -133,8 +136,9 @@ def show_task(
         shards: Show the shards of its last run.
         coverage: Show which ranges are collected, which are missing, and which were collected twice.
         spec: Show its specification as JSON.
+        sites: Show only the sites of a task with `sites`, and all of them.
     """
-    flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage}
+    flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage, "sites": sites}
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
@@ -156,6 +160,14 @@ def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: E
             print_warning(warning)
     else:
         print_item(task, build_task_row, output)
+    if output == "table" and task.sites and task.sites.count:
+        print()
+        _show_sites(ref, task.tenant, output, endpoint, limit=MAX_ROWS)
+
+
+def _show_sites(ref: str, tenant: str | None, output: Output, endpoint: Endpoint, *, limit: int = 0) -> None:
+    sites = call_mesh(endpoint, lambda client: client.list_sites(task=ref, tenant=tenant))
+    print_sites(sites, output, of_task=True, limit=limit)
 
 
 async def _fetch_last_diff(client: AsyncClient, task: Task) -> DiffResult | None:
@@ -258,7 +270,9 @@ def show_errors(
     """
     if cause is not None and not discard:
         raise UsageError("--cause needs --discard; --causes lists the groups")
-    if discard:
+    if "sites" in (task := call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))).spec:
+        _show_site_errors(task, output, endpoint, wants_letters=discard or causes or dead_letters)
+    elif discard:
         _discard_letters(ref, tenant, endpoint, cause=cause, yes=yes)
     elif causes:
         groups = call_mesh(endpoint, lambda client: client.group_dead_letters(ref, tenant=tenant))
@@ -273,6 +287,20 @@ def show_errors(
             print("\n".join(map(sanitize_text, summarize_errors(entries))) or "no errors")
         else:
             print_items(entries, _build_error_row, output)
+
+
+def _show_site_errors(task: Task, output: Output, endpoint: Endpoint, *, wants_letters: bool) -> None:
+    if wants_letters:
+        raise CommandError(
+            f"the dead letters of {task.name} stay at its sites, so list or discard them there; "
+            f"`collect show {task.name}` counts them, and `collect task retry {task.name} --dead-letters` replays them"
+        )
+    sites = call_mesh(endpoint, lambda client: client.list_sites(task=task.id))
+    if output == "table":
+        print("\n".join(map(sanitize_text, list_problem_lines(sites))) or "no errors")
+    else:
+        rows = [{"site": site.name, **msgspec.structs.asdict(problem)} for site in sites for problem in site.problems]
+        print_result(rows, rows, output)
 
 
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, cause: str | None, yes: bool) -> None:
@@ -300,7 +328,7 @@ def print_tasks(tasks: list[Task], output: Output) -> None:
 def build_short_task_row(task: Task) -> dict[str, Any]:
     """Build the row of a task for a table, which should fit 80 columns."""
     scheduled = "schedule" in task.spec or "after" in task.spec
-    return {
+    row = {
         "task": task.name or task.id,
         "tenant": None if task.tenant == "default" else task.tenant,
         "state": task.state,
@@ -311,6 +339,10 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
         "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
         "note": next(filter((task.reason or "").startswith, (NO_NODE, QUARANTINED)), None),
     }
+    if (sites := task.sites) is not None:
+        row |= {"records": sites.delivered_records, "dead letters": sites.dead_letters or None}
+        row["note"] = row["note"] or format_summary(sites)
+    return row
 
 
 def build_task_row(task: Task) -> dict[str, Any]:
@@ -490,11 +522,12 @@ def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpo
     print(format_table([{name: str(value) for name, value in row.items()} for row in rows]))
 
 
-SECTION_PRINTERS = {
+SECTION_PRINTERS: dict[str, Callable[[str, str | None, Output, Endpoint], None]] = {
     "task": _show_task_summary,
     "spec": _show_spec,
     "runs": _show_runs,
     "shards": _show_shards,
     "coverage": _show_coverage,
+    "sites": _show_sites,
 }
 """What `collect show` can show of a task."""

@@ -28,6 +28,7 @@ from node.cli.session import (
     report_refusals,
 )
 from node.cli.show import print_tasks
+from node.cli.sites import fetch_site_summaries, refuse_waiting
 from node.cli.spec_files import Specs, read_spec_files
 from node.cli.watch import follow_runs, get_task_label, parse_timeout
 from state.envelope import chunk_by_size
@@ -93,13 +94,18 @@ def submit_tasks(
     specs = read_spec_files(files, "submit")
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
+    if wait and (at_sites := [spec for _, spec in specs if "sites" in spec]):
+        raise refuse_waiting(str(at_sites[0].get("name", "TASK")), "nothing was submitted: leave out --wait; ")
     if force and not yes and (names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs))):
         listed = sanitize_text(", ".join(names))
         ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
     submitted, refused = call_mesh(
         endpoint, lambda client: send_each_spec(specs, partial(client.submit, durability=durability, force=force))
     )
-    if (tasks := list(chain.from_iterable(submitted))) and (output == "table" or not wait):
+    tasks = list(chain.from_iterable(submitted))
+    if any("sites" in task.spec for task in tasks):
+        call_mesh(endpoint, lambda client: fetch_site_summaries(client, tasks))
+    if tasks and (output == "table" or not wait):
         print_tasks(tasks, output)
     for task in tasks:
         print_task_warnings(task)

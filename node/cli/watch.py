@@ -26,6 +26,7 @@ from node.cli.failures import (
 from node.cli.output import OutputFormat, format_table
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
 from node.cli.show import print_tasks
+from node.cli.sites import refuse_waiting
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
@@ -92,6 +93,8 @@ async def _wait_for_state(client: AsyncClient, ref: str, until: str, limit: floa
     else:
         deadline = monotonic() + limit
         async for tasks, _ in _poll_tasks(client, [ref], tenant):
+            if until in ("pending", "running"):
+                _require_local_runs(tasks)
             if all(task.state == until or task.state in TERMINAL for task in tasks) or monotonic() >= deadline:
                 break
     return min(tasks, key=lambda task: (task.state == until, STATES_BY_SEVERITY.index(task.state)))
@@ -141,10 +144,17 @@ async def follow_tasks(client: AsyncClient, refs: Sequence[str], *, tenant: str 
     """Show the progress of the tasks until all have ended. Returns the exit code."""
     with closing(TaskBars() if can_draw_bars() else TaskLines()) as display:
         async for tasks, trouble in _poll_tasks(client, refs, tenant):
+            _require_local_runs(tasks)
             display.update(tasks, trouble)
             if (states := {task.state for task in tasks}) <= TERMINAL:
                 break
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
+
+
+def _require_local_runs(tasks: Sequence[Task]) -> None:
+    for task in tasks:
+        if "sites" in task.spec and task.state not in TERMINAL:
+            raise refuse_waiting(task.name or task.id, "")
 
 
 async def _poll_tasks(

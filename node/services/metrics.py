@@ -1,4 +1,4 @@
-"""/metrics and /metrics/tasks, in the text format of Prometheus, or in OpenMetrics if `Accept` asks for it.
+"""/metrics, /metrics/tasks and /metrics/sites, in the format of Prometheus, or in OpenMetrics if `Accept` asks for it.
 
 A new metric goes into `collect_metrics` of the service that knows the number.
 
@@ -7,6 +7,7 @@ labels. All later values share the series `other`. This assignment is fixed whil
 decrease.
 """
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
@@ -17,11 +18,13 @@ from prometheus_client.aiohttp import make_aiohttp_handler
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Task
+from collect_node.site_status import CRITICAL
 from node.api.context import Caller
 from node.api.request import TenantFilter
 from node.api.route import get
-from node.calls import ListSortedTasks
+from node.calls import ListSites, ListSortedTasks
 from node.service import Metric, Service, ServiceHost
 
 MAX_LABEL_VALUES = 15
@@ -113,6 +116,13 @@ class MetricsService(Service):
         """Get the metrics of up to 1000 named tasks that this node schedules, those with the oldest data first."""
         return await make_aiohttp_handler(build_registry(await self._measure_tasks(tenant)))(request)
 
+    @get("/metrics/sites", role="viewer", scope="tenant", answer_media=MEDIA)
+    async def read_site_metrics(self, request: web.Request, tenant: TenantFilter) -> web.StreamResponse:
+        """Get the metrics of each site. One live node reports all sites and the others none, so scrape every node."""
+        sites = await self.host.rpc.call_local(ListSites(tenant, once=True))
+        metrics = (metric for site in sites if site.state != "revoked" for metric in _measure_site(site))
+        return await make_aiohttp_handler(await asyncio.to_thread(build_registry, metrics))(request)
+
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
         slots = list(self.host.core.scheduler.owned_slots)
         call = ListSortedTasks(slots=slots, tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
@@ -149,3 +159,30 @@ def _measure_task(task: Task) -> Iterator[Metric]:
     for name, (about, value) in values.items():
         if value is not None:
             yield Metric(f"collect_task_{name}", "gauge", about, value, labels)
+
+
+def _measure_site(site: Site) -> Iterator[Metric]:
+    labels, statuses = {"tenant": site.tenant, "site": site.name}, [problem.status for problem in site.problems]
+    seen = datetime.fromisoformat(site.last_seen).timestamp() if site.last_seen else None
+    values: dict[str, tuple[str, float | None]] = {
+        "online": ("1 if the site reports, 0 if it is offline.", site.state == "online" if seen else None),
+        "last_seen_timestamp_seconds": ("Unix time at which the site was last seen.", seen),
+        "backlog_records": ("Records that the site has collected, but not delivered.", site.backlog_records),
+        "backlog_bytes": ("Compressed bytes that the site has collected, but not delivered.", site.backlog_bytes),
+        "data_age_seconds": (
+            "Age of the site's data in the sink, for its task that is furthest behind.",
+            site.data_age,
+        ),
+        "buffer_used_bytes": ("Bytes in the buffer of the site.", site.buffer_bytes),
+        "buffer_limit_bytes": ("Size of the buffer of the site.", site.buffer_limit or None),
+        "buffer_full": ("1 if collection waits for room in the buffer.", site.buffer_full),
+        "errors": (
+            "Collections and deliveries of the site that fail, are refused or are blocked.",
+            sum(status in CRITICAL - {"buffer full"} or status == "not delivering" for status in statuses),
+        ),
+        "warnings": ("Warnings about the site, such as a refused clone.", statuses.count("warning")),
+        "dead_letters": ("Dead letters that wait at the site.", sum(task.dead_letters for task in site.tasks)),
+    }
+    for name, (about, value) in values.items():
+        if value is not None:
+            yield Metric(f"collect_site_{name}", "gauge", about, value, labels)

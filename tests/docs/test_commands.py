@@ -61,6 +61,7 @@ PREREQUISITES = {
     "delete old-orders": ["restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
     "run shop": ["submit shop.toml --wait"],
+    "sites (show|label|revoke) hamburg": ["sites add hamburg --label country=de"],
     "top": ["submit weather.toml"],
 }
 """What has to happen first."""

@@ -5,6 +5,7 @@
     scan       looks at the tasks that this node stewards
     stalls     finds tasks that no node can run, and runs that make no progress
     change_lag finds tasks that are far behind a log, and measures their replication slots
+    sites      the problems of sites
     raised     the alerts of plugins
     lifecycle  when an alert fires and resolves, and when a message is due
     steward    gathers the groups of all nodes, and sends the messages

@@ -49,9 +49,15 @@ def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
-    # Most examples contain a time that changes in every round. A number of dead letters must be up to date.
-    examples = alert.examples if group.rule == "dead_letters" else group.examples
+    # Most examples contain a time that changes in every round. Dead letters and the names of sites must be current.
+    examples = (
+        alert.examples if group.rule == "dead_letters" or _list_sites(alert) != _list_sites(group) else group.examples
+    )
     return alert if replace(alert, updated_at=now, examples=examples) == after else after
+
+
+def _list_sites(group: AlertGroup) -> list[str]:
+    return [example.site for example in group.examples if example.site]
 
 
 def update_absent_alert(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:

@@ -22,6 +22,8 @@ def summarize_alert(alert: AlertGroup) -> str:
         return first.text.partition("; ")[0]
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
+    if first.site:
+        return f"site {who}: {alert.cause}" if count == 1 else f"{count:,} sites: {alert.cause}"
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
     what = first.text.partition("; ")[0] if alike and quotable else alert.cause
@@ -29,16 +31,17 @@ def summarize_alert(alert: AlertGroup) -> str:
 
 
 def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
-    """Describe an alert about tasks for the health of the mesh."""
+    """Describe an alert about tasks or sites for the health of the mesh. A site cannot make the mesh fail."""
     tenant = f"tenant {alert.tenant}: " if name_tenant and alert.tenant != "default" else ""
     several = (alert.count - alert.muted or alert.count) > 1
-    remedy = "" if several else alert.examples[0].text.partition("; ")[2]
+    is_site = alert.examples[0].site is not None
+    remedy = "" if several or is_site else alert.examples[0].text.partition("; ")[2]
     return Concern(
         id=f"alert {alert.id}",
-        what=tenant + ("" if several else "task ") + summarize_alert(alert),
+        what=tenant + ("" if several or is_site else "task ") + summarize_alert(alert),
         remedy=remedy or f"see `collect alert show {alert.id}`",
         since=format_timestamp(int(alert.since.timestamp() * 1000)),
-        failing=alert.severity == "critical",
+        failing=alert.severity == "critical" and not is_site,
         tenant=alert.tenant,
     )
 

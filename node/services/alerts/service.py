@@ -39,9 +39,9 @@ class AlertService(Service):
         return self._steward.list_warnings()
 
     def list_concerns(self, tenant: str | None) -> Iterable[Concern]:
-        """List the open alerts about tasks. A silence only holds back messages, so silenced alerts count too."""
+        """List the open alerts about tasks and sites. A silence only holds back messages, so it does not count."""
         for alert in self._store.alerts.get_all_values().values():
-            about_tasks = any(example.task for example in alert.examples)
+            about_tasks = any(example.task or example.site for example in alert.examples)
             if about_tasks and alert.state != "resolved" and tenant in (None, alert.tenant):
                 yield to_concern(alert, name_tenant=tenant is None)
 

@@ -13,7 +13,7 @@ from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSet
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from node.api.route import get, post
-from node.calls import Call, ListConcerns, handles
+from node.calls import Call, ListConcerns, ListSites, handles
 from node.clock import read_boottime
 from node.problems import Refused, build_not_found
 from node.runtime.calls import NoAnswer
@@ -22,6 +22,7 @@ from node.services.alerts import lifecycle
 from node.services.alerts.delivery import TIMEOUT, AlertSender, DeliveryError
 from node.services.alerts.messages import AlertMessage, summarize_alert
 from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RESOLVE_AFTER, RULES, WAIT, Receiver
+from node.services.alerts.sites import find_site_symptoms
 from node.services.alerts.store import AlertStore
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_symptom_groups
 
@@ -91,7 +92,12 @@ class AlertSteward:
         fresh = {node: groups for node, groups in answers.items() if groups is not None}
         self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in answers}
         concerns = await self._host.rpc.call_local(ListConcerns())
-        parts = [group_symptoms(map(_concern_to_symptom, concerns), ()), *self._answers.values()]
+        sites = find_site_symptoms(await self._host.rpc.call_local(ListSites()))
+        parts = [
+            group_symptoms(map(_concern_to_symptom, concerns), ()),
+            group_symptoms(sites, self._store.list_active_silences()),
+            *self._answers.values(),
+        ]
         complete = len(fresh) == len(answers) and not any(concern.failing for concern in concerns)
         return merge_symptom_groups(group for part in parts for group in part), complete
 

@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertStatus, Silence
+from collect_node.site_status import PROBLEM_RULES
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords
 from node.service import ServiceHost
@@ -31,6 +32,7 @@ BUILT_IN_RULES = (
     "diff",
     "late",
     "anomaly",
+    *dict.fromkeys(PROBLEM_RULES.values()),
     "health",
     "plugin",
     "manual",

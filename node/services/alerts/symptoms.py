@@ -30,7 +30,7 @@ FAILED_SHARE_RUNS = 20
 class Symptom(NamedTuple):
     """`weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for.
 
-    Without `alerts`, it only appears in the overview.
+    Without `alerts`, it only appears in the overview. `alias`: a second name that a silence can match.
     """
 
     tenant: str | None
@@ -41,6 +41,7 @@ class Symptom(NamedTuple):
     weight: float = 0.0
     tasks: int = 1
     alerts: bool = True
+    alias: str = ""
 
 
 @lru_cache(maxsize=1024)
@@ -195,8 +196,13 @@ def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[S
     group = AlertGroup(
         id=name, tenant=leading.tenant, rule=leading.rule, cause=leading.cause, severity=leading.severity
     )
-    patterns = [s.tasks for s in silences if s.tasks and leading.example.task and silence_matches(s, group)]
-    unmuted = [symptom for symptom in members if not any(fnmatchcase(symptom.example.name, p) for p in patterns)]
+    is_named = leading.example.task or leading.example.site
+    patterns = [s.tasks for s in silences if s.tasks and is_named and silence_matches(s, group)]
+    unmuted = [
+        symptom
+        for symptom in members
+        if not any(fnmatchcase(text, pattern) for pattern in patterns for text in (symptom.example.name, symptom.alias))
+    ]
     worst = sorted(unmuted or members, key=lambda symptom: (-symptom.weight, symptom.example.name))[:MAX_EXAMPLES]
     examples, count = [symptom.example for symptom in worst], sum(symptom.tasks for symptom in members)
     return replace(group, count=count, muted=count - sum(symptom.tasks for symptom in unmuted), examples=examples)

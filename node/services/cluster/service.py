@@ -9,7 +9,7 @@ from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOvervie
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
-from node.calls import ListTaskProblems
+from node.calls import CountSites, ListSiteProblems, ListTaskProblems
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
@@ -53,9 +53,10 @@ class ClusterService(Service):
     @get("/v1/cluster", role="viewer", scope="tenant")
     async def read_cluster(self, caller: Caller) -> Cluster:
         """Get the members, slots, task counts and throughput of the mesh."""
-        if caller.tenant is not None:
-            return await self._tenants.fetch_overview(caller.tenant)
-        return await self._nodes.overview.fetch_cluster()
+        mesh, tenant = self._nodes.overview, caller.tenant
+        cluster = await (mesh.fetch_cluster() if tenant is None else self._tenants.fetch_overview(tenant))
+        cluster.sites = await self.host.rpc.call_local(CountSites(tenant))
+        return cluster
 
     @get("/v1/overview", role="viewer", scope="tenant")
     async def read_overview(self, caller: Caller) -> MeshOverview:
@@ -63,9 +64,15 @@ class ClusterService(Service):
         mesh = self._nodes.overview
         reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
         asking = self.host.ask_live_nodes(ListTaskProblems(caller.tenant))
-        overview, lagging, problems = await asyncio.gather(reading, mesh.fetch_lagging_tasks(caller.tenant), asking)
+        overview, lagging, problems, at_sites = await asyncio.gather(
+            reading,
+            mesh.fetch_lagging_tasks(caller.tenant),
+            asking,
+            self.host.rpc.call_local(ListSiteProblems(caller.tenant)),
+        )
         overview.behind, overview.role, overview.scanned = lagging, caller.role, None not in problems.values()
-        overview.problems = [group for groups in problems.values() for group in groups or ()]
+        overview.problems = [group for groups in (*problems.values(), at_sites) for group in groups or ()]
+        overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         return overview
 
     @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})

@@ -152,6 +152,7 @@ class SiteRoutes:
             expires_at=format_timestamp(site.expires * 1000),
             urls=urls,
         )
+        invitation.command = f"collect-node --upstream {invitation.token}"
         if not site.urls and all(is_loopback(urlsplit(url).hostname or "") for url in urls):
             invitation.warnings.append("only a site on this host can reach this address; for others, set sites.bind")
         return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})

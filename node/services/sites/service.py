@@ -11,12 +11,13 @@ from collect_node.schema.sites import SITE_PATH
 from node.api.app import create_app
 from node.clock import read_boottime
 from node.problems import Refused, build_not_found
-from node.service import Service, ServiceHost
+from node.service import Metric, Service, ServiceHost
 from node.services.sites.catalog import TaskCatalog
 from node.services.sites.deliveries import DeliveryRoutes
 from node.services.sites.directory import SiteDirectory
 from node.services.sites.exchange import SiteExchange
 from node.services.sites.listener import SiteListener
+from node.services.sites.overview import SiteOverview
 from node.services.sites.records import Authorities, SiteRecords, TaskNotices
 from node.services.sites.routes import SiteRoutes
 from node.services.sites.settings import SETTINGS
@@ -42,7 +43,9 @@ class SiteService(Service):
         self._catalog, self._sightings = catalog, sightings = TaskCatalog(host), Sightings(host, self._listener.open)
         self.directory = SiteDirectory(host, catalog, sightings)
         self.views = SiteViews(self.directory, catalog, sightings)
+        self._overview = SiteOverview(host, self.views, catalog)
         self.parts = (
+            self._overview,
             catalog,
             sightings,
             SiteExchange(host, self.directory, catalog, sightings),
@@ -62,6 +65,9 @@ class SiteService(Service):
 
     def list_warnings(self) -> Iterable[str]:
         return filter(None, [self._listener.error])
+
+    async def collect_metrics(self) -> Iterable[Metric]:
+        return await self._overview.collect_metrics()
 
     async def run(self) -> None:
         try:

@@ -5,9 +5,11 @@ import time
 from collections.abc import Collection, Iterator
 
 from collect_node.schema.sites import Site, SiteState, SiteTask, TaskReport
+from collect_node.site_status import choose_status
 from node.core.task_view import format_timestamp
 from node.services.sites.catalog import SiteTaskEntry, TaskCatalog
 from node.services.sites.directory import SiteDirectory
+from node.services.sites.problems import find_problems, insert_name
 from node.services.sites.records import SiteRecord
 from node.services.sites.sightings import Sighting, Sightings
 
@@ -44,7 +46,7 @@ class SiteViews:
             if task_ids is None or entry.id in task_ids
         ]
         last_seen = max(seen.seen_at, site.enrolled)
-        return Site(
+        described = Site(
             name=site.name,
             tenant=site.tenant,
             labels=site.labels,
@@ -62,6 +64,9 @@ class SiteViews:
             warnings=[] if site.revoked else list(_list_warnings(site, seen, now)),
             tasks=tasks,
         )
+        described.problems = find_problems(described, reports)
+        described.status = choose_status(described, tasks)
+        return described
 
     def _choose_state(self, site: SiteRecord, silence: float) -> SiteState:
         if not site.is_active:
@@ -101,11 +106,11 @@ def _describe_task(
     task.state, task.last_run = report.state, report.last_run or None
     task.backlog_records, task.backlog_bytes = backlog.records, backlog.bytes
     task.delivered_records, task.dead_letters = backlog.delivered_records, report.dead_letters
-    task.error = "; ".join(filter(None, (report.error, backlog.error))) or None
+    task.error = insert_name("; ".join(filter(None, (report.error, backlog.error))), site.name) or None
     task.blocked = backlog.blocked or report.state == "refused"
     task.warnings = [*report.warnings]
     if backlog.current_at is not None:
         task.data_age = round(max(0.0, site_now - backlog.current_at) + (report.lag or 0), 3)
     if backlog.notice and site_now - (backlog.notice_at or site_now) < WARNING_LIFE:
-        task.warnings.append(backlog.notice)
+        task.warnings.append(insert_name(backlog.notice, site.name))
     return task

@@ -30,6 +30,7 @@ from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
+from node.services.tasks.site_summaries import add_site_summaries
 from node.spec.companions import is_companion_name
 from node.spec.endpoints import add_endpoints
 from sharding.ids import TaskId, parse_task_id
@@ -149,6 +150,7 @@ class TaskLists:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
         for task in page.items:
             add_endpoints(task)
+        await add_site_summaries(page.items, self._rpc.call_local)
         if not wants_ndjson(request):
             return respond_json(page)
         answer = respond_list(request, page.items)

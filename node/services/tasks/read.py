@@ -22,6 +22,7 @@ from collect_node.schema.tasks import (
     Task,
     TaskExplanation,
 )
+from collect_node.site_status import format_summary, list_problem_lines
 from gossip.identity import NodeId
 from node.api.request import MAX_LIMIT, PageSize
 from node.api.response import (
@@ -48,6 +49,7 @@ from node.services.tasks.letter_causes import explain_letters, group_letters
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots
+from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import build_timeline, merge_logs
 from node.spec.endpoints import add_endpoints
@@ -160,6 +162,7 @@ class TaskReads:
         task = await self._replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
         task.warnings += self._roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
         add_endpoints(task)
+        await add_site_summaries([task], self._host.rpc.call_local)
         return task
 
     @get("/v1/tasks/{id}/runs", answer_media=(JSON, NDJSON), **READ_TASK)
@@ -262,6 +265,10 @@ class TaskReads:
         explanation = explain_task(placement)
         if explanation.state not in TERMINAL:
             explanation.reasons[:0] = self._host.quotas.explain_delays(placement.task.tenant)
+        sites = await add_site_summaries([placement.task], self._host.rpc.call_local)
+        if placement.task.sites is not None:
+            explanation.errors += (lines := list_problem_lines(sites))
+            explanation.reasons += [format_summary(placement.task.sites), *lines]
         return explanation
 
     @handles

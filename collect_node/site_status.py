@@ -1,0 +1,87 @@
+"""Orders sites by their status and sums them up, in the same way for the API, the command line and `collect top`."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+
+from collect_node.plurals import format_count
+from collect_node.schema.sites import Site, SiteSummary, SiteTask
+
+PROBLEM_RULES = {
+    "offline": "site_offline",
+    "buffer full": "site_buffer",
+    "blocked": "site_delivery",
+    "refused": "site_failed",
+    "failing": "site_failed",
+    "not delivering": "site_delivery",
+    "buffer nearly full": "site_buffer",
+    "dead letters": "site_dead_letters",
+    "warning": "site_warning",
+}
+"""The status of a problem -> the rule of its alert. "offline" is first, because all else is then out of date."""
+CRITICAL = frozenset({"buffer full", "blocked", "refused", "failing"})
+"""With these, data does not arrive until somebody acts."""
+STATUSES = (*PROBLEM_RULES, "invited", "paused", "online", "revoked")
+"""In the order in which they need attention."""
+MAX_NAMES = 3
+
+
+def choose_status(site: Site, tasks: Sequence[SiteTask]) -> str:
+    """Return the status of a site, as far as it concerns these of its tasks."""
+    ids = {None, *(task.task for task in tasks)}
+    if problems := [problem.status for problem in site.problems if problem.task in ids]:
+        return min(problems, key=STATUSES.index)
+    return "paused" if site.state == "online" and tasks and all(task.paused for task in tasks) else site.state
+
+
+def sort_sites(sites: Iterable[Site]) -> list[Site]:
+    """Sort sites so that those with problems come first."""
+    return sorted(sites, key=lambda site: (STATUSES.index(site.status), site.name))
+
+
+def summarize_sites(sites: Iterable[Site], task_id: str | None = None) -> SiteSummary:
+    """Sum up the sites. With `task_id`, only this task and its sites count."""
+    counts, tasks = Counter[str](), list[SiteTask]()
+    for site in sites:
+        if (own := [task for task in site.tasks if task_id in (None, task.task)]) or task_id is None:
+            counts[choose_status(site, own)] += 1
+            tasks += own
+    return SiteSummary(
+        count=counts.total(),
+        statuses={status: counts[status] for status in STATUSES if status in counts},
+        backlog_records=sum(task.backlog_records for task in tasks),
+        backlog_bytes=sum(task.backlog_bytes for task in tasks),
+        data_age=max((task.data_age for task in tasks if task.data_age is not None), default=None),
+        delivered_records=sum(task.delivered_records for task in tasks),
+        dead_letters=sum(task.dead_letters for task in tasks),
+    )
+
+
+def format_summary(summary: SiteSummary) -> str:
+    """Format a summary as in "3 sites: 1 offline, 2 online"."""
+    words = {status: f"with {status}" for status in ("buffer full", "buffer nearly full", "dead letters")}
+    words["warning"] = "with warnings"
+    counts = ", ".join(f"{count:,} {words.get(status, status)}" for status, count in summary.statuses.items())
+    return f"{format_count(summary.count, 'site')}: {counts}" if summary.count else "no sites"
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Name the first few sites, and count the others."""
+    more = f" and {len(names) - MAX_NAMES:,} more" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + more
+
+
+def list_problem_lines(sites: Iterable[Site], limit: int = 20) -> list[str]:
+    """Describe the problems of sites, the most serious first. Sites with the same problem share a line."""
+    names = defaultdict[tuple[str, str], list[str]](list)
+    for site in sites:
+        for problem in site.problems:
+            names[problem.status, problem.text].append(site.name)
+    ranked = sorted(names, key=lambda key: (STATUSES.index(key[0]), -len(names[key])))
+    lines = [f"{format_names(names[key])}: {key[1]}" for key in ranked[:limit]]
+    more = f"and {len(ranked) - limit:,} more; `collect sites show NAME` has all problems of a site"
+    return [*lines, more] if len(ranked) > limit else lines
+
+
+def describe_task_state(task: SiteTask) -> str:
+    """Return the state of a task at a site, or "pausing" if the site has not fetched a pause yet."""
+    return "pausing" if task.paused and task.state not in ("paused", "refused") else task.state
