@@ -47,7 +47,7 @@ class DeliveryRoutes:
         request: web.Request,
         task: Annotated[str, Param("The id of an assigned task.")],
         session: Annotated[str, Param("From the previous answer. Without it, a session is opened.")] = "",
-        number: Annotated[int, Param("Counts the requests of the session, from 0.")] = 0,
+        number: Annotated[int, msgspec.Meta(ge=0, le=1 << 40), Param("Counts the requests of the session, from 0.")] = 0,
         *,
         wait: Annotated[bool, Param("Wait a few seconds for the sink to answer.")] = False,
     ) -> web.Response:
