@@ -79,6 +79,7 @@ def try_task(
 def check_local_task(
     label: str, spec: dict[str, Any], config: "Config", connections: dict[str, str]
 ) -> list["CheckedSpec"]:
+    from collect_node.schema.tasks import ProblemItem
     from node.execution.programs import check_local_configs, list_programs
     from node.execution.secrets import Secrets
     from node.problems import build_validation_error
@@ -97,6 +98,9 @@ def check_local_task(
         programs=list_programs(config).list_offers().union(config.exec.programs),
     )
     try:
+        if "sites" in spec:
+            remedy = "remove `sites` from the file, and try it at one of the sites"
+            raise InvalidSpec([ProblemItem(pointer="/sites", message="the source is at the sites", remedy=remedy)])
         # Only a mesh can check these keys.
         wanted = {key: value for key, value in spec.items() if key not in ("placement", "on_partition")}
         tasks = SpecChecker(Registry.from_entry_points(), context).check_file(wanted)

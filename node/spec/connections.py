@@ -458,7 +458,9 @@ def join_address(base: str, path: str) -> str:
 
 
 def unbind_table(table: PluginTable) -> PluginTable:
-    """Return a bound table as a user would write it."""
+    """Return a bound table as a user would write it. The source of a task with `sites` is not bound."""
+    if "connection" in table and "connection_url" not in table:
+        return table
     relative = {name: at.removeprefix("/") for name, at in extract_identity(table).items() if name in ("url", "path")}
     return {name: at for name, at in (table | relative).items() if name != "connection_url" and at != ""}
 

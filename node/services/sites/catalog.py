@@ -144,7 +144,7 @@ class TaskCatalog:
         version = self._summary.versions[site.tenant] + site.labels_version
         known_version, _, known_hash = digest.partition("-")
         is_behind = known_version.isdecimal() and len(known_version) < 20 and int(known_version) > version
-        if site.tenant in self._summary.incomplete or self._should_wait(f"site {site.name}", is_behind=is_behind):
+        if not self.is_complete(site.tenant) or self._should_wait(f"site {site.name}", is_behind=is_behind):
             return None, digest
         key = (site.tenant, version, site.labels_version)
         if self._hashes.get(site.name) == (key, known_hash):

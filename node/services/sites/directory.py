@@ -65,6 +65,12 @@ def build_limit_error(site: SiteRecord, what: str, wait: float) -> Refused:
     return build_refusal(429, "site-limit", f"the site {site.name} {what}; it continues later", retry_after=wait)
 
 
+def require_caught_up(host: ServiceHost) -> None:
+    """Raise Refused 503 if this node has just started: a site that it does not know may still exist."""
+    if not host.health.is_authoritative:
+        raise build_refusal(503, "comparing", "this node is comparing its state with its peers", retry_after=1.0)
+
+
 def build_revoked_error(site: SiteRecord) -> Refused:
     remedy = f"to admit it again, run `collect sites add {site.name}` at the main mesh, and use the new token"
     return build_refusal(401, "site-revoked", f"the site {site.name} was revoked; {remedy}")
@@ -82,7 +88,7 @@ def build_fenced_error(site: SiteRecord) -> Refused:
 
 class SiteDirectory:
     def __init__(self, host: ServiceHost, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._settings, self._catalog, self._sightings = host.settings, catalog, sightings
+        self._host, self._settings, self._catalog, self._sightings = host, host.settings, catalog, sightings
         self.records = host.get_shared_records(SiteRecords)
         self.usage = defaultdict[str, SiteUsage](SiteUsage)
         self._active: tuple[object, int] = (None, 0)
@@ -120,6 +126,7 @@ class SiteDirectory:
         credential = request.headers.get("Authorization", "").removeprefix("Bearer ")
         site = self.records.find_site(credential.removeprefix(CREDENTIAL_PREFIX).partition(".")[0])
         if site is None or not hmac.compare_digest(site.credential, hash_credential(credential)):
+            require_caught_up(self._host)
             detail = "the main mesh does not know this credential: the site was replaced, or belongs to another mesh"
             raise build_refusal(401, "site-unknown", f"{detail}; get a new token with `collect sites add NAME`")
         if site.revoked:

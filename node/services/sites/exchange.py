@@ -38,6 +38,7 @@ from node.services.sites.directory import (
     build_fenced_error,
     build_limit_error,
     build_revoked_error,
+    require_caught_up,
 )
 from node.services.sites.records import SiteRecord
 from node.services.sites.settings import MAX_URLS, URLS
@@ -104,6 +105,7 @@ class SiteExchange:
         if len(verifier) != len(hash_credential("")):
             raise build_refusal(400, "malformed", "verifier must be 64 hexadecimal digits")
         if site is None or not hmac.compare_digest(site.token, hash_credential(body.secret.lower())):
+            require_caught_up(self._host)
             reason = "is not known here: it is for another mesh, or a newer token has replaced it"
         elif site.revoked:
             raise build_revoked_error(site)

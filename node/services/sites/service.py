@@ -26,6 +26,8 @@ from node.services.sites.views import SiteViews
 
 TASK_INTERVAL = 0.25
 """Seconds between two checks for changed tasks. They need no message."""
+IDLE_INTERVAL = 1.0
+"""Seconds between two checks whether there is anything to do."""
 REPORT_INTERVAL = 15.0
 """Seconds between two rounds that fetch reports from other nodes, and save them."""
 
@@ -87,7 +89,7 @@ class SiteService(Service):
             except Refused as refused:
                 log.warning("a change of a task with sites was not saved", error=str(refused))
             await self._catalog.refresh()
-            await asyncio.sleep(TASK_INTERVAL)
+            await asyncio.sleep(TASK_INTERVAL if self.directory.records.by_key else IDLE_INTERVAL)
 
     async def _follow_reports(self) -> None:
         """Open the port once the mesh has a site. Fetch reports regularly, and when the members change."""
@@ -98,7 +100,7 @@ class SiteService(Service):
                 last_round, members = read_boottime(), live
                 await self._sightings.refresh()
                 await self._sightings.save()
-            await asyncio.sleep(1.0)
+            await asyncio.sleep(IDLE_INTERVAL)
 
 
 async def _require_site_path(request: web.Request) -> None:
