@@ -71,7 +71,7 @@ class DiscardSink(AppendSink[DiscardOptions]):
 
     modes = frozenset({"append", "replace", "upsert"})
     inline = True
-    separates_streams = True
+    separates_streams = separates_sites = True
 
     async def open(self, context: SinkContext) -> Checkpoint:  # noqa: ARG002 -- the contract's
         return Checkpoint()

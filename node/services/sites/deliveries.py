@@ -40,7 +40,7 @@ class DeliveryRoutes:
         body=bytes,
         media=(BINARY,),
         answer_media=(BINARY,),
-        problems=(401, 404, 409, 410, 413, 429, 503),
+        problems=(404, 409, 410, 429, 503),
     )
     async def deliver_records(
         self,

@@ -17,6 +17,7 @@ from node.api.context import Caller, record_change
 from node.api.request import TenantFilter
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post
+from node.api.signature import Param
 from node.calls import CheckSiteRunsTask, handles
 from node.core.task_view import format_timestamp
 from node.problems import build_not_found, build_parameter_error, build_refusal, build_validation_error
@@ -43,6 +44,7 @@ _ADMIN: dict[str, Any] = {"role": "admin", "scope": "tenant"}
 Life = Annotated[
     float, Meta(description='Seconds, or text such as "30d".', extra_json_schema={"minimum": 1, "maximum": MAX_LIFE})
 ]
+_Labels = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^[^=,]+=[^=,]+(,[^=,]+=[^=,]+)*$")])]
 
 
 class SiteBody(RequestBody):
@@ -74,9 +76,9 @@ class SiteRoutes:
         self._host, self._views, self._catalog, self._sightings = host, views, catalog, sightings
         self._records, self._authorities = host.get_shared_records(SiteRecords), host.get_shared_records(Authorities)
 
-    @get("/v1/sites", role="viewer", scope="tenant", problems=(404,))
+    @get("/v1/sites", role="viewer", scope="tenant", problems=(404, 503))
     async def list_sites(
-        self, request: web.Request, tenant: TenantFilter, *, task: str | None = None, label: str = ""
+        self, request: web.Request, tenant: TenantFilter, *, task: str | None = None, label: _Labels = ""
     ) -> list[Site]:
         """List the sites by name, each with the state of its tasks.
 
@@ -102,7 +104,7 @@ class SiteRoutes:
             raise build_not_found(f"there is no task {ref[:64]!r} with `sites` in its task file")
         return {task.id for task in matches}
 
-    @get("/v1/sites/{name}", role="viewer", scope="tenant", problems=(404,))
+    @get("/v1/sites/{name}", role="viewer", scope="tenant", problems=(404, 503))
     async def read_site(self, name: str, caller: Caller) -> Site:
         """Get a site, with the state of its tasks."""
         self._find_record(name, caller)
@@ -142,7 +144,7 @@ class SiteRoutes:
         if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
             raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
         await self._host.share_records(self._records, site)
-        if self._find_record(site.name, caller).token != site.token:
+        if (self._records.find_site(site.name) or site).token != site.token:
             raise build_refusal(409, "name-taken", f"another request has just added the site {site.name}")
         record_change(request, before and _select_audited_fields(before), _select_audited_fields(site))
         public_key = authority.private_key.public_key().public_bytes_raw()

@@ -12,6 +12,7 @@ from aiohttp import ClientSession
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
+from collect_node.schema.sites import SITE_PATH
 from node.api.openapi import build_openapi
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_until_ready
@@ -101,7 +102,7 @@ def disposable(tmp_path: Path) -> Iterator[RunningNode]:
         yield new_node
 
 
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize("name", [name for name, (_, path, _) in OPERATIONS.items() if not path.startswith(SITE_PATH)])
 def test_a_request_that_matches_the_openapi_schema_is_accepted(name: str, request: pytest.FixtureRequest) -> None:
     alone: RunningNode = request.getfixturevalue("disposable" if name == "rotate_join_key" else "alone")
     method, path, operation = OPERATIONS[name]

@@ -8,6 +8,7 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from collect_node.schema.access import ROLES
+from collect_node.schema.sites import DELIVERY_PATH, SYNC_PATH
 from node.api.route import Route
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode
@@ -51,7 +52,9 @@ async def test_a_role_may_do_what_its_operations_say_and_no_more(
             headers["Authorization"] = f"Bearer {tokens[role]}"
         async with bare.request(route.method, f"{PATHS[route]}?nonsense=1", headers=headers) as response:
             status, body = response.status, await response.text()
-        if route.open:
+        if route.path in (SYNC_PATH, DELIVERY_PATH):
+            assert status == 401, "only the credential of a site is valid here"
+        elif route.open:
             assert status not in (401, 403)
         elif role is None:
             assert status == 401

@@ -10,6 +10,7 @@ import pytest
 from aiohttp import ClientSession
 
 from collect_node.schema.backup import MAX_HISTORY
+from collect_node.schema.sites import DELIVERY_PATH, SYNC_PATH
 from node.api.app import MAX_BODY
 from node.api.openapi import BODY_PROBLEMS, COMMON_PROBLEMS, list_error_statuses
 from node.api.request import read_body
@@ -70,6 +71,9 @@ async def test_the_statuses_for_malformed_requests_are_documented(http: ClientSe
     json = {"Content-Type": "application/json"}
     async with http.request(route.method, f"{path}?nonsense=1", headers=json) as response:
         assert response.status in known
+        if route.path in (SYNC_PATH, DELIVERY_PATH):  # without a site's credential, nothing else is looked at
+            assert response.status == 401
+            return
         assert (response.status == 400) == (route.name not in ROUTES_WITHOUT_PARAMETER_CHECK)
     if route.method in METHODS_WITH_BODY:
         large = io.BytesIO(b" " * ((2 * MAX_HISTORY if route.name == "import_tasks" else MAX_BODY) + 1))

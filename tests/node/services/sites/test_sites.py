@@ -5,18 +5,28 @@ import copy
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import closing
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.client.client import AsyncClient
 from collect_node.client.errors import InvalidInput, ProblemError
 from collect_node.schema.sites import SYNC_PATH, Backlog, SiteReport, TaskReport
-from node.security.site_tokens import generate_instance, parse_site_token
+from node.security.site_tokens import (
+    AUTHORITY_NAME,
+    begin_certificate,
+    build_client_context,
+    generate_instance,
+    parse_site_token,
+)
 from node.services.sites.records import SiteRecord
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.sites.caller import SiteCaller, build_task, get_code, join_site
@@ -67,6 +77,21 @@ async def test_certificate_names_the_hosts_that_sites_dial(client: AsyncClient) 
     assert (await site.enroll())[1]["urls"] == [site.url]
     with pytest.raises(ProblemError, match="HTTPS"):
         await client.add_site("plain", urls=["http://example.com"])
+
+
+async def test_operator_may_use_an_own_certificate(tmp_path: Path) -> None:
+    cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
+    private, name = Ed25519PrivateKey.generate(), x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
+    builder = begin_certificate(AUTHORITY_NAME, private.public_key(), private.public_key())
+    cert.write_bytes(builder.add_extension(name, critical=False).sign(private, None).public_bytes(Encoding.PEM))
+    key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    with closing(RunningNode(tmp_path, settings={"sites.tls_cert": str(cert), "sites.tls_key": str(key)})) as main:
+        async with AsyncClient(main.url) as client:
+            site = SiteCaller((await client.add_site("berlin")).token)
+        with pytest.raises(aiohttp.ClientConnectorCertificateError):
+            await site.enroll()
+        site.context = build_client_context(site.token.authority, cert)
+        assert (await site.enroll())[0] == 200
 
 
 async def test_tenant_sees_only_its_sites_and_they_get_only_its_tasks(client: AsyncClient, node: RunningNode) -> None:
@@ -239,15 +264,17 @@ async def test_any_node_answers_and_a_restart_forgets_nothing(tmp_path: Path) ->
     with closing(RunningNode(tmp_path)) as first:
         with closing(RunningNode(tmp_path, "second", join=first.token)) as second:
             await wait_until_ready(first.app, second.app)
-            async with AsyncClient(first.url) as client, AsyncClient(second.url) as other:
+            async with asyncio.timeout(120), AsyncClient(first.url) as client, AsyncClient(second.url) as other:
                 await client.submit_task(build_task("sales", {}))
                 site = await join_site(client, "berlin")
-                assert len(site.token.urls) == 2
-                for site.url in site.token.urls:
+                while len(urls := (await site.sync())[1].get("urls", ())) < 2:  # a node may answer late
+                    await asyncio.sleep(0.1)
+                for site.url in urls:
                     site.digest, site.assignments = "", {}
                     await site.wait_for_assignment("sales")
                     await site.sync(SiteReport(version=site.url))
-                    assert [(await at.get_site("berlin")).version for at in (client, other)] == [site.url] * 2
+                    while {(await at.get_site("berlin")).version for at in (client, other)} != {site.url}:
+                        await asyncio.sleep(0.1)
                 seen = (await client.get_site("berlin")).last_seen
         port = (first.app.config.node.data_dir / "site-port").read_text().strip()
     with closing(RunningNode(tmp_path)) as restarted:
