@@ -70,8 +70,6 @@ def check_site_source(
     elif connection and name is None:
         message = "'plugin' is missing, and only the sites know the connection"
         problems.add("/source/plugin", message, remedy='name it, such as plugin = "sql"')
-    elif source is None and name in plugins.registry.list_names("collector"):
-        problems.hints.append(f"source.plugin: {name!r} does not load on this node, so only the sites check it")
     elif source is None or not connection:
         return plugins.check_source(table, usage, problems, placed=True), table
     elif (sample := _check_with_any_connection(source, table, usage, plugins, problems)) is not None:

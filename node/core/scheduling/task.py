@@ -427,11 +427,7 @@ class LiveTask:
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
     """Return what a node must have to run the task. For a task with `sites`, that is only its sink."""
     if spec.sites is not None:
-        needs = derive_requirements(
-            replace(spec, source={"plugin": ""}, transform=[], streams={}, sites=None), roots, origin
-        )
-        offered, placement = needs.plugins - {"collector:"}, get_placement(spec, spec.sink[0])
-        return replace(needs, plugins=offered, placement=placement, spec=None, has_placed_sides=False)
+        return derive_sink_requirements(spec, roots, origin)
     plugins = [f"collector:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
     plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]

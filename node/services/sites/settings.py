@@ -11,7 +11,8 @@ from node.config.setting import Setting
 
 MAX_URLS = 16
 MAX_URL_LENGTH = 255
-Urls = Annotated[list[str], Meta(max_length=MAX_URLS)]
+_Url = Annotated[str, Meta(extra_json_schema={"format": "uri", "pattern": "^https://"})]
+Urls = Annotated[list[_Url], Meta(max_length=MAX_URLS)]
 
 
 def check_urls(urls: list[str]) -> None:
