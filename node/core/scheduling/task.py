@@ -449,7 +449,9 @@ def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str)
     """Return what a node must have to run only the sink of a task that has one."""
     source = {"plugin": spec.source["plugin"]}  # its class decides how the sinks are created
     sinks = TaskSpec(source=source, sink=spec.sink, tenant=spec.tenant, placement=get_placement(spec, spec.sink[0]))
-    return replace(derive_requirements(sinks, roots, origin), spec=None, has_placed_sides=False)
+    needs = derive_requirements(sinks, roots, origin)
+    plugins = needs.plugins - {f"{PROGRAM_PREFIX}{get_program_name(source)}"}
+    return replace(needs, plugins=plugins, spec=None, has_placed_sides=False)
 
 
 def _derive_step_requirements(spec: TaskSpec, group: TaskGroup) -> TaskRequirements:
