@@ -24,7 +24,8 @@ Rules for changing a format that is sent or stored:
     header. An older program then refuses the file, says why and changes nothing.
 
 Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported. Protocol 3 adds typed
-streams: a task uses them if the mesh spoke it when the task was submitted or last reset.
+streams: a task uses them if the mesh spoke it when the task was submitted or last reset. A node of 1.0.0 would run
+such a task differently, so once the whole mesh is upgraded, its nodes announce 3 as their oldest protocol.
 """
 
 PROTOCOL = 3
