@@ -113,8 +113,8 @@ def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, 
         return f"the log of the source is growing{size} and can fill its disk, because the slot {changes.slot} keeps it"
     if source.captures_changes and (retention := retentions.get(task.id)) and changes is not None:
         left = retention - (changes.lag_s or 0)
-        when = f"expire in about {format_duration(left)}" if left > 0 else "may have expired"
-        return f"the source keeps its log for {format_duration(retention)}, so the oldest uncollected changes {when}"
+        when = f"may expire in about {format_duration(left)}" if left > 0 else "may have expired"
+        return f"the log of the source covers {format_duration(retention)}, so the oldest uncollected changes {when}"
     if source.captures_changes or plugin == "redis-stream":
         return "the log of the source may expire or be trimmed before its changes are collected"
     return "" if source.replayable else "the queue of the source is growing"
