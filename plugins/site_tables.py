@@ -2,8 +2,11 @@
 
 import re
 
-from collect_node.plugin import Batch, Permanent
+from collect_node.plugin import Permanent, Type
 from collect_node.plugin.context import SITE
+
+SITE_TYPES = {SITE: Type("text", length=63)}
+"""Takes precedence over the option `types`, and over the type that the name of a site seems to have."""
 
 
 def name_main_task(task: str) -> str:
@@ -16,15 +19,16 @@ def name_sites_owner(task: str) -> str:
     return f"{name_main_task(task)} (sites)"
 
 
-def is_empty_site_batch(batch: Batch) -> bool:
-    """Check whether a batch has no records, no action, and no field but that of the site. It needs no table."""
-    return not (batch.records or (batch.change and batch.change.action) or batch.schema.index_fields().keys() - {SITE})
-
-
 def build_missing_column_error(table: str) -> Permanent:
     remedy = "choose another table, or add that column and put it first in the primary key"
     problem = f"table {table!r} has no text column {SITE}, so sites cannot write there"
     return Permanent(f"{problem}; {remedy}", code="table-taken")
+
+
+def build_lost_rows_error(table: str, refresh_command: str) -> Permanent:
+    """Another site may have created a dropped table again, so a mirror must look for its own rows."""
+    problem = f"table {table!r} was dropped or emptied, so the copy of this site is incomplete"
+    return Permanent(f"{problem}; to load it again, run `{refresh_command}`", code="sink-behind")
 
 
 def build_collation_error(table: str) -> Permanent:

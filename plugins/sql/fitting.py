@@ -31,6 +31,7 @@ from collect_node.plugin import (
 from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import SchemaEvolution, transpose_records
 from collect_node.plugin.values import to_json_value
+from plugins.site_tables import SITE_TYPES
 from plugins.sql.coercion import ValueCheck, build_value_check
 from plugins.sql.columns import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.sql.database import TableSchema
@@ -102,6 +103,7 @@ class TableFitter(SinkPart):
     def __post_init__(self) -> None:
         self._context = self.schemas.context
         self._overrides = {name: parse_column_type(word) for name, word in self._context.options.types.items()}
+        self._overrides |= SITE_TYPES if self.schemas.site else {}
         self._compact = False
         """The database has refused a table because its rows were too wide."""
 

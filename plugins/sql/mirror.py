@@ -33,11 +33,12 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.positions import is_same_position
+from plugins.site_tables import build_lost_rows_error
 from plugins.sql.columns import SinkPart
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition
 from plugins.sql.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
 from plugins.sql.ownership import TableClaim, TableOwnership
-from plugins.sql.state import NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
+from plugins.sql.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.transfer import RowTransfer
 from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import MAX_REFUSALS, OnDelete, RefusedWrite, TableWrite, name_staging_table
@@ -230,6 +231,9 @@ class Mirror(SinkPart):
 
     async def _prepare_target(self, target: _Target, *, columnar: bool) -> _Writes:
         name, steps = target.name, self._steps[target]
+        is_truncated = any(isinstance(step, Batch) and step.change and step.change.action for _, step in steps)
+        if self.schemas.site and not (target.load or is_truncated):
+            await self._require_site_rows(name)
         while True:
             writes: _Writes = []
             for writer, _ in steps:
@@ -249,6 +253,11 @@ class Mirror(SinkPart):
                 at.native == now[field].native for _, part in writes for w in part for field, at in w.columns.items()
             ):
                 return writes  # otherwise a later step has changed the type of a column
+
+    async def _require_site_rows(self, name: str) -> None:
+        has_rows = await self.schemas.describe_table(name) and await self.schemas.has_own_rows(name)
+        if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
+            raise build_lost_rows_error(name, self.schemas.context.refresh_command)
 
     async def _require_own_rows(self, target: _Target) -> None:
         if not target.load and await self.ownership.is_table_shared(target.name):
@@ -295,9 +304,9 @@ class Mirror(SinkPart):
             await self._swap_tables(transfer, names)
             for name in names if transfer.starts_over else ():
                 stale[name] = await self._list_stale_columns(name, loaded[name])
-        if self.schemas.site:  # another site may create a dropped table again, so only a count reveals the loss
+        if self.schemas.site:
             verifier = SqlVerifier(self.db, self.state, self.schemas)
-            for name in sorted({*self._swaps, *(target.name for target in self._writers if not target.load)}):
+            for name in sorted({*self._swaps, *(target.name for target in self._steps if not target.load)}):
                 await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
         checkpoint = Checkpoint(to.position, self._stored)
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)

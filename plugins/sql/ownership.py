@@ -40,11 +40,6 @@ class TableClaim(enum.StrEnum):
     """A mirror has stored rows in the table, or in the staging table that the claim names."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `plugins.sql.swap`. It ends with that table."""
-    SITES = "sites"
-    """Its sites share the table; see `plugins.sql.sites`."""
-
-
-_SHARED_CLAIMS = (TableClaim.SITES, TableClaim.CREATED, TableClaim.DECLARED)
 
 
 @dataclasses.dataclass(eq=False)
@@ -108,7 +103,7 @@ class TableOwnership(SinkPart):
         if columns:
             rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
             insert = f"INSERT INTO {self.schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES {rows}"
-            task = self.owner if claim in _SHARED_CLAIMS else self.task
+            task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED) else self.task
             values = [value for column in columns for value in (task, name, claim.value, column)]
             await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
 

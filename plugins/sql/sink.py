@@ -41,7 +41,6 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
-from plugins.site_tables import is_empty_site_batch
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import SqlOptions, connect_database, list_database_files
 from plugins.sql.copies import TableCopy
@@ -213,8 +212,6 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def write(self, batch: Batch) -> None:
         if batch.change is not None and not (batch.records or batch.schema.fields):  # a checkpoint
-            return
-        if self.context.site and is_empty_site_batch(batch):
             return
         name = self._name_table(batch)
         if self.context.site:

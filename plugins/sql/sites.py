@@ -21,7 +21,7 @@ from plugins.sql.writer import is_column_name
 
 
 async def admit_site(ownership: TableOwnership, name: str) -> None:
-    """Claim a table for the sites of a task. Raises Permanent if this site must not write there."""
+    """Raise Permanent if this site must not write into a table."""
     db, schemas = ownership.db, ownership.schemas
     schemas.check_column_names(name, ())
     if await schemas.describe_table(name) is not None:  # raises if the table has no column for the site
@@ -29,18 +29,15 @@ async def admit_site(ownership: TableOwnership, name: str) -> None:
         statement = f"SELECT {db.quote_name(SITE)} FROM {schemas.quote_table(name)} WHERE {own.text} LIMIT 1"
         if any(site != schemas.site for (site,) in await db.fetch_rows(statement, *own.values)):
             raise build_collation_error(name)
-    if ownership.has_claim(name, TableClaim.SITES):
+    if ownership.has_claim(name, TableClaim.OPENED):
         return
     same = f"name = {PLACEHOLDER}" if db.fold_case("A") == "A" else f"LOWER(name) = LOWER({PLACEHOLDER})"
-    claims = f"SELECT task, claim FROM {schemas.quote_table(CLAIMS_TABLE)} WHERE {same} AND field = ''"
-    rows = [*map(tuple, await db.fetch_rows(claims, name))]
-    others = {task for task, _ in rows} - {name_main_task(ownership.task)}
-    if others and (ownership.owner, TableClaim.SITES) not in rows:
+    claims = f"SELECT task FROM {schemas.quote_table(CLAIMS_TABLE)} WHERE {same} AND claim = '{TableClaim.OPENED}'"
+    main_task = name_main_task(ownership.task)
+    writers = {task for (task,) in await db.fetch_rows(claims, name)} - {main_task}  # it may have run without sites
+    if writers and main_task not in map(name_main_task, writers):
         problem = f"table {name!r} belongs to another task, so sites cannot write there"
         raise Permanent(f"{problem}; choose another table", code="table-taken")
-    async with db.transaction():
-        await ownership.add_claim(name, TableClaim.SITES)
-    await ownership.refresh_claims(name)
 
 
 def check_site_key(key: Sequence[str]) -> None:

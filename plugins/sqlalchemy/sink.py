@@ -21,7 +21,6 @@ from collect_node.plugin.copies import CopyContext, Repair, RowSelection, Stored
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
-from plugins.site_tables import is_empty_site_batch
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
 
@@ -79,8 +78,6 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
         return self._checkpoint
 
     async def write(self, batch: Batch) -> None:
-        if self.context.site and is_empty_site_batch(batch):
-            return
         await self._run(lambda writer: writer.add_batch(batch))
         self._records, self._bytes = self._records + len(batch.records), self._bytes + batch.bytes
         if batch.schema.fields and not (self._records or batch.change) and batch.end == self._checkpoint.position:

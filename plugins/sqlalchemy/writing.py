@@ -38,6 +38,7 @@ from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication, rank_run
+from plugins.site_tables import SITE_TYPES, build_lost_rows_error
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, Staged, StoredRun, StoredShard, TargetState, TargetStore, Task
@@ -150,12 +151,13 @@ class Writer:
             loaded = task.loads.get(name, ("", Staged()))
             staged = loaded[1] if load and loaded[0] == load else run.staged.get(name, Staged())
             foreign = set() if starts_over else table.foreign
+            overrides = {name: parse_type(word) for name, word in self._options.types.items()}
             evolution = SchemaEvolution(
                 self._context,
                 Schema(tuple(merge_fields(() if starts_over else table.schema.fields, staged.columns))),
                 choose_field=functools.partial(columns.choose_field, system=self._system),
                 on_special=self._keep_special_value,
-                overrides={name: parse_type(word) for name, word in self._options.types.items()},
+                overrides=overrides | (SITE_TYPES if self._context.site else {}),
                 fixed=foreign,
                 fold_case=str.lower,
             )
@@ -294,9 +296,13 @@ class Writer:
         visible = [at for at in writes if at.step.action == "swap" or not at.step.load or self._context.site]
         tables = {name: self.open_table(state, name) for name in {write.table for write in visible}}
         for name, table in tables.items():
+            own = [write for write in visible if write.table == name]
             if self._context.site:
                 table.admit_site(self._shard.task)
-            own = [write for write in visible if write.table == name]
+                is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
+                had_rows = state.get_task(self._shard.task).min_rows.get(name)
+                if is_change and had_rows and not (table.own.step or table.count_rows(1)):
+                    raise build_lost_rows_error(name, self._context.refresh_command)
             fields, key = list[Field](), next((write.key for write in own if write.key), ())
             if swap := next((write for write in own if write.step.action == "swap"), None):
                 self._require_ownership(table, self._shard.task)

@@ -2,20 +2,25 @@
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import os
 import random
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Columns,
     Field,
     Permanent,
     Record,
@@ -28,28 +33,36 @@ from collect_node.plugin import (
     SinkContext,
     parse_type,
 )
+from collect_node.plugin.arrow import build_array
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.plugins.databases import ScratchDatabase, open_session, query_file
+from tests.plugins.test_sqlalchemy import URL, Database
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning")]
 SEEDS = range(int(os.environ.get("SITES_SEEDS", "1")))
 DIALECTS = ["sqlite", "duckdb", "postgresql", "mariadb"]
+
+
+def run_on_firebird(database: Database, statement: str) -> list[list[Any]]:
+    return [[*row.values()] for row in database.execute(re.sub(r"\b_site\b", '"_site"', statement))]
 
 
 class Warehouse:
     def __init__(self, request: pytest.FixtureRequest, folder: Path, stack: contextlib.ExitStack) -> None:
         self.dialect, self.roots = request.param, FolderRoots(folder)
-        self.plugin: type[Sink[Any]] = SqlAlchemySink if self.dialect == "sqlalchemy" else SqlSink
+        self.plugin: type[Sink[Any]] = SqlAlchemySink if self.dialect == "firebird" else SqlSink
         self.run: Any
         if self.dialect == "duckdb":
             self.options, self.run = {"path": "a.duckdb"}, lambda text: query_file(folder / "a.duckdb", text)
-        elif self.dialect in ("sqlite", "sqlalchemy"):
+        elif self.dialect == "sqlite":
             session = stack.enter_context(open_session(request, "sqlite", folder))
-            self.options = {"url": "sqlite:///source.db" if self.dialect == "sqlalchemy" else session.url}
-            self.run = session.run
+            self.options, self.run = {"url": session.url}, session.run
+        elif self.dialect == "firebird":
+            self.options, self.run = {"url": URL}, functools.partial(run_on_firebird, database := Database(folder))
+            stack.callback(database.connection.close)
         else:
             base = ScratchDatabase(request.getfixturevalue(self.dialect))
             self.options, self.run = {"url": base.url}, lambda text: [[*row.values()] for row in base.fetch_rows(text)]
@@ -58,7 +71,9 @@ class Warehouse:
         return Counter(map(tuple, self.run(f"SELECT {columns} FROM t {rest}")))
 
     def count_internal_tables(self) -> int:
-        if self.dialect in ("sqlite", "sqlalchemy"):
+        if self.dialect == "firebird":
+            return 0
+        if self.dialect == "sqlite":
             names = self.run("SELECT name FROM sqlite_master WHERE type = 'table'")
         else:
             where = "WHERE table_schema = DATABASE()" * (self.dialect == "mariadb")
@@ -66,7 +81,7 @@ class Warehouse:
         return sum(name.startswith("_collect_") and len(name) == 25 for (name,) in names)
 
 
-@pytest.fixture(params=[*DIALECTS, "sqlalchemy"])
+@pytest.fixture(params=[*DIALECTS, "firebird"])
 def db(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Warehouse]:
     with contextlib.ExitStack() as stack:
         yield Warehouse(request, tmp_path, stack)
@@ -85,6 +100,7 @@ class Site:
         self.options = db.plugin.Options(**{"table": "t", **db.options, **options})
         self.fields = [Field("id", parse_type("int32"), nullable=False), Field("v", parse_type("int64"))]
         self.generation = self.runs = self.position = 0
+        self.has_lost_rows = False
         self.refused: list[RecordError] = []
 
     @contextlib.asynccontextmanager
@@ -130,11 +146,12 @@ class Site:
             await sink.read_history(self.task)
             stored = (await sink.verify_shards(context, ["0"], discard=False)).get("0")
             assert stored == (self.position or None)
-            assert not await sink.verify_published(self.task, accept=False)
+            assert self.has_lost_rows or not await sink.verify_published(self.task, accept=False)
             await sink.write_identity(self.task, "identity")
             await sink.open(context)
             while pending:
-                await sink.write(replace(pending[0], records=[*map(dict, pending[0].records)]))
+                records = pending[0].records
+                await sink.write(replace(pending[0], records=records if isinstance(records, Columns) else deepcopy(records)))
                 while True:
                     try:
                         await sink.commit(self.position or None, Checkpoint(self.position + 1))
@@ -230,8 +247,83 @@ async def test_only_the_site_that_has_lost_rows_is_told(db: Warehouse, changes: 
     db.run("UPDATE t SET _site = 'a', id = 2 WHERE _site = 'b'")
     assert not await a.verify_published()
     assert "0 rows" in await b.verify_published()
+    if changes:
+        b.has_lost_rows, load = True, ChangeStep(load="2", refreshes=True)
+        with pytest.raises(Permanent, match="dropped or emptied"):
+            await b.deliver(b.build_batch(rows, ChangeStep()))
+        begin, swap = (b.build_batch([], replace(load, action=at)) for at in ("begin", "swap"))
+        await b.deliver(begin, b.build_batch(rows, load), swap, b.build_batch(rows, ChangeStep()))
+        assert not await b.verify_published()
     db.run("DROP TABLE t")
     assert "does not exist" in await a.verify_published()
+
+
+@pytest.mark.parametrize("db", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("mode", ["replace", "upsert"])
+async def test_many_sites_begin_at_once_with_arrow_columns(db: Warehouse, mode: str) -> None:
+    sites = [Site(db, f"s{number}", mode, ("id",), on_delete="delete") for number in range(12 * len(SEEDS))]
+
+    async def run_site(number: int, site: Site) -> None:
+        site.fields[0] = Field("id", parse_type(("int16", "int32", "int64")[number % 3]), nullable=False)
+        site.fields.append(Field(f"c{number}", parse_type("text")))
+        batch = site.build_batch([{"id": at, "v": number, f"c{number}": "x"} for at in range(20)])
+        columns = {at.name: build_array([row[at.name] for row in batch.records], at.type) for at in batch.schema.fields}
+        await site.deliver(replace(batch, records=Columns(pa.table(columns))), replaces=True)
+
+    await asyncio.gather(*map(run_site, range(len(sites)), sites))
+    assert db.select_rows() == {(f"s{number}", at, number): 1 for number in range(len(sites)) for at in range(20)}
+
+
+@pytest.mark.parametrize("db", ["postgresql"], indirect=True)
+async def test_an_error_quotes_no_row_of_another_site(db: Warehouse) -> None:
+    db.run("CREATE TABLE t (id int, v int8range, _site text, EXCLUDE USING gist (v WITH &&))")
+    a, b = (Site(db, name, "upsert", ("id",)) for name in "ab")
+    for site, value in ((a, "[1,987654)"), (b, "[2,3)")):
+        site.fields[1] = Field("v", parse_type("text"))
+        await site.deliver([{"id": 1, "v": value}])
+    [error] = b.refused
+    assert "987654" not in error.reason
+
+
+@pytest.mark.parametrize("mode", ["replace", "upsert"])
+async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mode: str) -> None:
+    sites = [Site(db, name, mode, ("id",) * (mode == "upsert")) for name in ("007", "7", "2026-01-01")]
+    for site in (*sites, sites[1]):
+        batch = site.build_batch([{"id": "x", "v": 1.5 if site.runs else 1}])
+        await site.deliver(replace(batch, schema=Schema()), replaces=True)
+    assert db.select_rows() == {("007", "x", 1): 1, ("7", "x", 1.5): 1, ("2026-01-01", "x", 1): 1}
+
+
+@only_sql
+async def test_staged_rows_follow_a_table_that_another_site_widens(db: Warehouse) -> None:
+    a, b = (Site(db, name, "replace", ("id",)) for name in "ab")
+    b.fields = [Field("id", parse_type("int64")), Field("v", parse_type("decimal(30,2)")), Field("w", parse_type("date"))]
+    async with a.create_sink() as sink:
+        await sink.open(SinkContext(task=a.task, run="s1", shard="0", mode="replace", replaces=True))
+        for number, more in enumerate([{}, {"w": "2026-01-02"}], 1):
+            await sink.write(a.build_batch([{"id": number, "v": number} | more]))
+            await sink.commit(number - 1 or None, Checkpoint(number))
+            await b.deliver([{"id": 2**40, "v": "0.25", "w": "2026-01-01"}], replaces=True)
+        assert not db.select_rows(rest="WHERE _site = 'a'")
+        await sink.publish(RunSummary(task=a.task, run="s1", shards=("0",), replaces=True))
+    rows = {(site, id_, float(v), str(w)) for site, id_, v, w in db.select_rows("_site, id, v, w")}
+    assert rows == {("a", 1, 1, "None"), ("a", 2, 2, "2026-01-02"), ("b", 2**40, 0.25, "2026-01-01")}
+
+
+@only_sql
+async def test_a_new_table_within_a_large_transaction(db: Warehouse) -> None:
+    site = Site(db, "a", "upsert", ("id",), table="{stream}", changes=True, on_delete="delete")
+    rows = [{"id": 1, "v": 1, "_change": "insert"}]
+    batches = [site.build_batch(deepcopy(rows), ChangeStep(), stream) for stream in "ut"]
+    async with site.create_sink() as sink:
+        await sink.open(SinkContext(task=site.task, run=f"s{0:012}", shard="0", mode="upsert", changes=True))
+        await sink.write(batches[0])
+        await sink.flush(None)
+        await sink.write(batches[1])
+        with pytest.raises(Retryable, match="read again"):
+            await sink.flush(None)
+    await site.deliver(*batches)
+    assert db.select_rows() == {("a", 1, 1): 1}
 
 
 async def test_a_site_cannot_reach_other_tables(db: Warehouse) -> None:
