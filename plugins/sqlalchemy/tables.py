@@ -103,17 +103,21 @@ class DestinationTable:
         return not self._context.site and self.own.owner != task and self.count_rows(1) > 0
 
     def admit_site(self, task: str) -> None:
-        """Claim the table for the sites of a task. Raises Permanent if this site must not write there."""
-        owner, is_taken = name_sites_owner(task), self.own.owner not in ("", name_main_task(task))
-        if self.table is not None:
-            sites = sa.select(self._columns[SITE]).limit(1)
-            if self._db.scalar(sites.where(*self._own_rows)) not in (None, self._context.site):
-                raise build_collation_error(self.name)
-            is_taken = is_taken or (self.own.owner != owner and self._db.execute(sites).first() is not None)
-        if (is_taken and self.own.owner != owner) or self.name.lower().startswith(INTERNAL_PREFIX):
+        """Raise CommitFirst until the sites of a task own the table, or Permanent if they must not write there."""
+        if self.own.owner == (owner := name_sites_owner(task)):
+            return
+        has_rows = self.table is not None and self._db.scalar(sa.select(sa.func.count()).select_from(self.table))
+        if has_rows or self.own.owner not in ("", name_main_task(task)) or self.name.lower().startswith(INTERNAL_PREFIX):
             problem = f"table {self.name!r} belongs to another task or has rows from elsewhere"
             raise Permanent(f"{problem}, so sites cannot write there; choose another table", code="table-taken")
         self.own.owner = owner
+        raise CommitFirst  # this transaction has read the table, so DDL on the second connection would wait for it
+
+    def require_exact_site(self) -> None:
+        if self._own_rows:
+            stored = self._db.scalar(sa.select(self._columns[SITE]).where(*self._own_rows).limit(1))
+            if stored not in (None, self._context.site):
+                raise build_collation_error(self.name)
 
     @property
     def has_foreign_rules(self) -> bool:

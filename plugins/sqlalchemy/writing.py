@@ -299,10 +299,6 @@ class Writer:
             own = [write for write in visible if write.table == name]
             if self._context.site:
                 table.admit_site(self._shard.task)
-                is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
-                had_rows = state.get_task(self._shard.task).min_rows.get(name)
-                if is_change and had_rows and not (table.own.step or table.count_rows(1)):
-                    raise build_lost_rows_error(name, self._context.refresh_command)
             fields, key = list[Field](), next((write.key for write in own if write.key), ())
             if swap := next((write for write in own if write.step.action == "swap"), None):
                 self._require_ownership(table, self._shard.task)
@@ -310,6 +306,10 @@ class Writer:
                 fields, key = staged.columns, staged.key
             fields = functools.reduce(merge_fields, (write.fields for write in own), fields)
             table.prepare_columns(fields, key, starts_over=swap is not None)
+            is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
+            had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
+            if is_change and had_rows and not table.count_rows(1):
+                raise build_lost_rows_error(name, self._context.refresh_command)
         return tables
 
     def _get_load(self, task: Task, table: str, load: str) -> Staged:
@@ -330,6 +330,7 @@ class Writer:
         self, state: TargetState, task: str, table: DestinationTable, chunks: Iterable[Chunk] | None, key: Sequence[str]
     ) -> None:
         """Write chunks, and record whose rows the table has. None: delete all rows."""
+        table.require_exact_site()
         min_rows = state.get_task(task).min_rows
         if chunks is None:
             self._require_ownership(table, task)

@@ -151,7 +151,9 @@ class Site:
             await sink.open(context)
             while pending:
                 records = pending[0].records
-                await sink.write(replace(pending[0], records=records if isinstance(records, Columns) else deepcopy(records)))
+                await sink.write(
+                    replace(pending[0], records=records if isinstance(records, Columns) else deepcopy(records))
+                )
                 while True:
                     try:
                         await sink.commit(self.position or None, Checkpoint(self.position + 1))
@@ -297,7 +299,11 @@ async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mo
 @only_sql
 async def test_staged_rows_follow_a_table_that_another_site_widens(db: Warehouse) -> None:
     a, b = (Site(db, name, "replace", ("id",)) for name in "ab")
-    b.fields = [Field("id", parse_type("int64")), Field("v", parse_type("decimal(30,2)")), Field("w", parse_type("date"))]
+    b.fields = [
+        Field("id", parse_type("int64")),
+        Field("v", parse_type("decimal(30,2)")),
+        Field("w", parse_type("date")),
+    ]
     async with a.create_sink() as sink:
         await sink.open(SinkContext(task=a.task, run="s1", shard="0", mode="replace", replaces=True))
         for number, more in enumerate([{}, {"w": "2026-01-02"}], 1):
