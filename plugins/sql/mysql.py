@@ -68,7 +68,7 @@ FIXED_BINARY = "BINARY"
 """`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
 UTF8_CHAR_BYTES = 4
 """The bytes that the server counts per character."""
-NO_TABLE, LOCK_TIMEOUT = 1146, 1205
+NO_TABLE, LOCK_TIMEOUT, CONCURRENT_DDL = 1146, 1205, 1684
 CANNOT_CONNECT = 2003
 SERVER_ERRORS = (range(2000), range(3000, 5000))
 """Other error numbers come from the driver or from a proxy: the connection broke."""
@@ -855,6 +855,8 @@ class Mysql(ServerDatabase):
             return build_unreachable_error(self._settings, error.__cause__ or error)
         if number == LOCK_TIMEOUT:
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
+            return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
         if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
             reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
             return Permanent(f"{self.label}: {reason}", code="refused")

@@ -107,7 +107,11 @@ class DestinationTable:
         if self.own.owner == (owner := name_sites_owner(task)):
             return
         has_rows = self.table is not None and self._db.scalar(sa.select(sa.func.count()).select_from(self.table))
-        if has_rows or self.own.owner not in ("", name_main_task(task)) or self.name.lower().startswith(INTERNAL_PREFIX):
+        if (
+            has_rows
+            or self.own.owner not in ("", name_main_task(task))
+            or self.name.lower().startswith(INTERNAL_PREFIX)
+        ):
             problem = f"table {self.name!r} belongs to another task or has rows from elsewhere"
             raise Permanent(f"{problem}, so sites cannot write there; choose another table", code="table-taken")
         self.own.owner = owner
