@@ -4,6 +4,7 @@
     changes/     change data capture: what the sources for the logs of all databases share
     clickhouse/  a source and a sink for ClickHouse
     diff/        compares the rows of a source with their copy in a sink, and repairs them
+    encoding/    encodes batches for a sink in another process
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
     http/        a source for REST APIs, and a sink for webhooks
     sql/         sources and a sink for MySQL, MariaDB, PostgreSQL and SQLite

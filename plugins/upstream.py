@@ -2,7 +2,7 @@
 
 How a run is planned depends on what its sink can do, and a site may not even have that plugin. So the name of the
 stand-in lists those traits, as in "upstream:append+upsert+mirrors_changes". No package registers it. The records go to
-`node.execution.remote.buffer_sink`, which takes them only from the tasks that the main mesh has assigned.
+`node.remote.buffer_sink`, which takes them only from the tasks that the main mesh has assigned.
 """
 
 import functools
@@ -31,7 +31,7 @@ class UpstreamSink(Sink[UpstreamOptions]):
     typed = separates_streams = routes_changes = True
 
 
-async def _flush(*_: object) -> None:
+async def _skip_flush(*_: object) -> None:
     """Do nothing: the class only shows that the method exists."""
 
 
@@ -40,4 +40,4 @@ def build_buffer_class(name: str) -> type[Sink]:
     """Return the class with the traits that the name lists. It is never instantiated."""
     traits = set(name.removeprefix(BUFFER_PREFIX).split("+"))
     members = {"modes": MODES & traits, **{flag: flag in traits for flag in FLAGS}}
-    return type(UpstreamSink.__name__, (UpstreamSink,), members | ({"flush": _flush} if FLUSHES in traits else {}))
+    return type(UpstreamSink.__name__, (UpstreamSink,), members | ({"flush": _skip_flush} if FLUSHES in traits else {}))

@@ -29,8 +29,8 @@ ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
     "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
-    "node.backup", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots", "node.services",
-    "tui", "node.check", "node.app", "node.cli", "node.__main__",
+    "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
+    "node.services", "tui", "node.check", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip
 """A room may import what stands before it, never what stands after it."""
 

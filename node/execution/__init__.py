@@ -28,7 +28,8 @@ delivery never depends on them.
     sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
     records          gives JSON values to the plugins that are not `typed`
     progress         counts records and reports the progress of a shard
-    remote/          sinks on another node or in another mesh
+    sink_server      runs a sink for a job on another node
+    receiver         writes what a site delivers to the real sink
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names
     plugin_context   what a plugin can use: rate limit, counters, named locks
@@ -46,5 +47,6 @@ delivery never depends on them.
     installer        installs connectors with pip
     secrets          looks up secret values and removes them from texts
 
-May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.problems` and `node.clock`.
+May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.remote`,
+`node.problems` and `node.clock`.
 """

@@ -41,11 +41,11 @@ from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
 from node.execution.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
-from node.execution.remote.buffer_sink import BufferSink
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.steps import StepRunner
 from node.execution.trial import read_short_sample
+from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.registry import format_plugin_error
@@ -159,10 +159,10 @@ class JobRun:
                 finally:
                     self._step = inspector.step
             case "receive":
-                from node.execution.remote.receiver import Receiver
+                from node.execution.receiver import DeliveryReceiver
 
                 self._step = f"sink {self.plugins.spec.sink[0]['plugin']}"
-                await Receiver(self.plugins, self.control).receive_deliveries()
+                await DeliveryReceiver(self.plugins, self.control).receive_deliveries()
                 return {"state": "done"}
             case "serve":
                 return await self._serve_sink()
@@ -187,7 +187,7 @@ class JobRun:
             self._step = job.step
 
     async def _serve_sink(self) -> dict[str, Any]:
-        from node.execution.remote.sink_server import SinkServer
+        from node.execution.sink_server import SinkServer
 
         def describe_error(error: Exception) -> dict[str, Any]:
             return build_failure_fields(error, "", self.plugins, self._host)

@@ -13,17 +13,16 @@ from collect_node.plugin import Retryable
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
-from node.core.protocol.jobs import DeadLetter, Job, JobKey
-from node.execution.remote.buffer_calls import BUFFER_CALLS
+from node.core.protocol.jobs import DeadLetter, JobKey
 from node.problems import Refused
+from node.remote.buffer_calls import BUFFER_CALLS
+from node.remote.session_calls import SESSION_CALLS
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
 from state.facts import Fields, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
-MAX_SESSION_BYTES = 2 << 20
-"""Maximum bytes in one call of a session, in each direction."""
 WATCH_INTERVAL = 0.5
 """Seconds between two checks of a watched setting."""
 
@@ -184,67 +183,12 @@ class ReadComparedTask(Call[ComparedTask], name="diff.task"):
     catch_up: bool = False
 
 
-class OpenSession(Call[str], name="session.open"):
-    """Start a job of the `UNLEASED_KINDS` on a node that can run the sinks of its spec. Answer: the id of the session.
-
-    `roots`, `origin`: see `TaskRequirements`. `owner`: the site that alone may use the session.
-    `node`: start the job there, because a steward has already chosen.
-    """
-
-    job: Job
-    roots: dict[str, str] = {}
-    origin: str = ""
-    owner: str = ""
-    node: str = ""
-
-
-class SessionOutput(msgspec.Struct, array_like=True):
-    """What the job of a session has written since the last call.
-
-    `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
-    """
-
-    data: bytes = b""
-    is_full: bool = False
-    has_ended: bool = False
-    error: str = ""
-    code: str = ""
-    retryable: bool = True
-
-
-class ExchangeSession(Call[SessionOutput], name="session.exchange"):
-    """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute.
-
-    `number`: counts the calls from 0, if they may be repeated or lost on their way. A wrong one ends the session.
-    """
-
-    session: str
-    data: bytes = b""
-    wait: bool = False
-    owner: str = ""
-    number: int | None = None
-
-
-class CloseSession(Call[None], name="session.close"):
-    """End the input of a session's job."""
-
-    session: str
-
-
-class ReadSession(Call[bytes], name="session.read"):
-    """The job of a session -> its node: pass on `output`, and `wait` for input. Answer: the input; empty at its end."""
-
-    session: str
-    output: bytes
-    wait: bool
-
-
 PLUGIN_CALLS = {
     value.wire_name: value
-    for value in (*vars().values(), *BUFFER_CALLS)
+    for value in (*vars().values(), *BUFFER_CALLS, *SESSION_CALLS)
     if isinstance(value, type) and issubclass(value, Call) and value.wire_name
 }
-"""All calls above, by their wire names."""
+"""All calls above and those of remote sinks, by their wire names."""
 
 
 class TenantCache(msgspec.Struct, frozen=True):

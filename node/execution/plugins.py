@@ -48,12 +48,12 @@ from node.execution.plugin_calls import (
 )
 from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.records import protect_verbatim_fields
-from node.execution.remote.buffer_sink import BufferSink
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_surrogates
 from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
+from node.remote.buffer_sink import BufferSink
 from node.spec import connections
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
@@ -230,7 +230,7 @@ class JobPlugins:
 
     async def create_sink(self, index: int) -> Sink:
         if self.job.sink_nodes and self.is_sink_remote(index):
-            from node.execution.remote.remote_sink import connect_sink
+            from node.remote.remote_sink import connect_sink
 
             assert self._host.ask is not None
             return await connect_sink(self._host.ask, self.job, index, self._add_notices)

@@ -21,7 +21,8 @@ from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.core.protocol.jobs import Job, JobReport
 from node.core.scheduling.task import derive_sink_requirements
-from node.execution.plugin_calls import (
+from node.problems import build_refusal
+from node.remote.session_calls import (
     MAX_SESSION_BYTES,
     CloseSession,
     ExchangeSession,
@@ -29,7 +30,6 @@ from node.execution.plugin_calls import (
     ReadSession,
     SessionOutput,
 )
-from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.effective import decode_spec

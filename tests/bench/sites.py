@@ -78,7 +78,9 @@ async def measure_copy(mesh: SiteMesh, db: Any, link: SlowRelay, *, through: Sit
         await mesh.client.submit(spec)
 
         async def is_published(table: str = name) -> bool:
-            return bool(await db.fetchval(f"SELECT to_regclass('{table}')") and await db.fetch(f"TABLE {table} LIMIT 1"))
+            return bool(
+                await db.fetchval(f"SELECT to_regclass('{table}')") and await db.fetch(f"TABLE {table} LIMIT 1")
+            )
 
         await wait_until(is_published, "the copy", 600, 0.05)
         costs.append(Cost(time.perf_counter() - began, measure_cpu(*nodes) - cpu, link.bytes - sent))
@@ -108,7 +110,9 @@ async def compare_copies(mesh: SiteMesh, url: str, rows: int) -> None:
     await db.close()
     print(f"CPU for a row: {near.cpu / rows * 1e6:.2f} µs through a site, {local.cpu / rows * 1e6:.2f} µs on one node")
     print(f"  ratio {near.cpu / local.cpu:.2f} (aim: at most 2)")
-    print(f"bytes for a row: {near.bytes / rows:.1f} on the wire, {text:.1f} as CSV; ratio {near.bytes / rows / text:.2f}")
+    print(
+        f"bytes for a row: {near.bytes / rows:.1f} on the wire, {text:.1f} as CSV; ratio {near.bytes / rows / text:.2f}"
+    )
     speeds = [f"{rows / cost.seconds:,.0f}" for cost in (local, near, far)]
     print("rows a second: {} on one node, {} through a site, {} at 100 ms of delay".format(*speeds))
     print(f"  ratio to no delay {near.seconds / far.seconds:.2f}")

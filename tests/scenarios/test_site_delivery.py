@@ -47,7 +47,7 @@ class Shops:
 
     def sell(self, site: SiteNode, count: int, length: int = 6) -> None:
         rows = [(self.chance.randbytes(length).hex(), self.chance.randrange(1, 10**6) / 8) for _ in range(count)]
-        statement = f"INSERT INTO sales (item, price) VALUES {', '.join(['(?, ?)'] * count)}"  # noqa: S608
+        statement = f"INSERT INTO sales (item, price) VALUES {', '.join(['(?, ?)'] * count)}"
         run_sql(site.root / "till.db", statement, *(value for row in rows for value in row))
 
     def read_sales(self) -> Rows:
@@ -55,7 +55,7 @@ class Shops:
         return sorted(row for name, at in self.sites.items() for row in run_sql(at.root / "till.db", query, name))
 
     def read_table(self, table: str) -> Rows:
-        return sorted(run_sql(self.warehouse, f"SELECT _site, id, item, price FROM {table}"))  # noqa: S608
+        return sorted(run_sql(self.warehouse, f"SELECT _site, id, item, price FROM {table}"))
 
     def build_sink(self, table: str, **options: Any) -> dict[str, Any]:
         return {"plugin": "sql", "url": f"sqlite:default:{self.warehouse.name}", "table": table, **options}
@@ -75,7 +75,9 @@ class Shops:
             await wait_until(is_equal, "the copy equals the union of the sites", 40, 0.2)
         except AssertionError as error:
             sites = await self.mesh.client.list_sites(label={"test": self.label})
-            raise AssertionError(f"{error}: {len(read_copy())} of {len((read or self.read_sales)())}; {sites}") from None
+            raise AssertionError(
+                f"{error}: {len(read_copy())} of {len((read or self.read_sales)())}; {sites}"
+            ) from None
 
     async def wait_for_buffer(self, site: SiteNode, task: str, runs: int = 2) -> None:
         """Wait until more runs have ended at the site itself, so that one of them began after this call."""
@@ -103,7 +105,7 @@ async def shops(mesh: SiteMesh) -> AsyncIterator[Shops]:
 
 def read_parquet(folder: Path) -> Rows:
     try:
-        return sorted(duckdb.connect().sql(f"SELECT _site, id, item, price FROM '{folder}/**/*.parquet'").fetchall())  # noqa: S608
+        return sorted(duckdb.connect().sql(f"SELECT _site, id, item, price FROM '{folder}/**/*.parquet'").fetchall())
     except duckdb.IOException:
         return []
 
@@ -138,7 +140,9 @@ async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -
 
 async def test_a_full_buffer_stops_collection_and_drops_nothing(shops: Shops) -> None:
     site = await shops.open_shop("ship", buffer_size="200kB")
-    task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **INCREMENTAL, limits={"batch_records": 50})
+    task = await shops.submit(
+        "sales", shops.build_sink("sales", mode="append"), **INCREMENTAL, limits={"batch_records": 50}
+    )
     shops.sell(site, 1)
     await shops.wait_until_equal(lambda: shops.read_table("sales"))
     site.cut_link()
@@ -160,7 +164,9 @@ def is_restore_reported(report: SiteTask) -> bool:
     return any("restored" in warning for warning in report.warnings)
 
 
-@pytest.mark.parametrize("source", [SALES, {"plugin": "sql", "connection": "till", "schema": "main"}], ids=["one", "all"])
+@pytest.mark.parametrize(
+    "source", [SALES, {"plugin": "sql", "connection": "till", "schema": "main"}], ids=["one", "all"]
+)
 async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[str, Any], tmp_path: Path) -> None:
     site = await shops.open_shop(f"{shops.label}-restored")
     task = await shops.submit("sales", shops.build_sink("{stream}", mode="append"), **INCREMENTAL, source=source)
@@ -266,7 +272,8 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     def change(name: str) -> None:
         step, rest = shops.chance.randrange(2, 9), shops.chance.randrange(2)
         tills[name].run(
-            f"INSERT INTO stock SELECT n, random(), now() FROM generate_series(1, 300, {step}) n ON CONFLICT DO NOTHING",
+            f"INSERT INTO stock SELECT n, random(), now() FROM generate_series(1, 300, {step}) n "
+            "ON CONFLICT DO NOTHING",
             f"UPDATE stock SET amount = amount + 1 WHERE id % {step} = {rest}",
             f"DELETE FROM stock WHERE id % 7 = {step}",
         )

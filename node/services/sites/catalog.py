@@ -23,8 +23,8 @@ from collect_node.schema.spec import TaskSpec
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import TaskReader
-from node.execution.remote.traits import describe_sink
 from node.problems import Refused, build_not_found, build_refusal
+from node.remote.traits import describe_sink
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.sites.records import SiteRecord, TaskNotice, TaskNotices

@@ -12,9 +12,9 @@ from node.api.request import read_body
 from node.api.route import post
 from node.api.signature import Param
 from node.core.protocol.jobs import Job, JobKey
-from node.execution.plugin_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
-from node.execution.remote.deliveries import DeliveryReply
 from node.problems import build_refusal
+from node.remote.deliveries import DeliveryReply
+from node.remote.session_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
 from node.service import ServiceHost
 from node.services.sites.catalog import SiteTaskEntry
 from node.services.sites.directory import SiteDirectory
@@ -47,7 +47,9 @@ class DeliveryRoutes:
         request: web.Request,
         task: Annotated[str, Param("The id of an assigned task.")],
         session: Annotated[str, Param("From the previous answer. Without it, a session is opened.")] = "",
-        number: Annotated[int, msgspec.Meta(ge=0, le=1 << 40), Param("Counts the requests of the session, from 0.")] = 0,
+        number: Annotated[
+            int, msgspec.Meta(ge=0, le=1 << 40), Param("Counts the requests of the session, from 0.")
+        ] = 0,
         *,
         wait: Annotated[bool, Param("Wait a few seconds for the sink to answer.")] = False,
     ) -> web.Response:

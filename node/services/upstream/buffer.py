@@ -24,9 +24,9 @@ from typing import Any, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from node.execution.remote.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
-from node.execution.remote.deliveries import MAX_STATE_BYTES, Committed, Notice, Published, SiteRun
 from node.problems import build_refusal
+from node.remote.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
+from node.remote.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
 from state.storage.durable import replace_file
 
@@ -90,7 +90,7 @@ class Log(msgspec.Struct, kw_only=True):
     """The state of one stream.
 
     Collection. `local_created_ms`, `local_generation`: of the site's task. `generation`, `last_run`: of the log.
-    `run`, `replay`: the newest run, and the newest replay of dead letters. `has_begun`, `has_published`: this generation
+    `run`, `replay`: the newest run, and replay of dead letters. `has_begun`, `has_published`: this generation
     has had an entry, or a publication. `stale_generation`: jobs of this generation must wait, because the task is
     about to start over. `is_adopting`: until one is published, each new run takes over from `run`.
 
@@ -361,9 +361,9 @@ class Buffer:
             for name, value in fields.items():
                 setattr(log, name, value)
 
-    def record_answer(self, key: LogKey, answer: Committed | Published | Notice) -> bool:
+    def record_answer(self, key: LogKey, answer: Committed | Published | SinkNotice) -> bool:
         """Delete the entries that the sink has confirmed. Returns False if the log does not have the last of them."""
-        if isinstance(answer, Notice):
+        if isinstance(answer, SinkNotice):
             self.update_log(key, notice=answer.text, notice_at=time.time())
             return True
         query = "SELECT 1 FROM entries WHERE id = ? AND task = ? AND stream = ?"

@@ -23,10 +23,10 @@ from collect_node.schema.sites import Assignment, Backlog
 from node.calls import handles
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.execution.plugin_calls import StoreDeadLetters
-from node.execution.remote import buffer_calls as calls
-from node.execution.remote import deliveries as wire
-from node.execution.remote.streams import encode_frame
 from node.problems import Refused, build_refusal
+from node.remote import buffer_calls as calls
+from node.remote import deliveries as wire
+from node.remote.streams import encode_frame
 from node.service import ServiceHost
 from node.services.upstream import recovery
 from node.services.upstream.buffer import BUFFER_FILE, Buffer, Entry, Log, LogKey

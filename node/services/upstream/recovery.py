@@ -4,7 +4,7 @@ import enum
 
 from msgspec.structs import replace
 
-from node.execution.remote.deliveries import Mismatch
+from node.remote.deliveries import Mismatch
 from node.services.upstream.buffer import Entry, LocalRun, Log, ResumeState
 
 _CAUSE = "the site was probably restored from a disk image, or cloned"

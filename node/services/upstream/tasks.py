@@ -24,8 +24,8 @@ from collect_node.schema.tasks import ErrorEntry, Task
 from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks
 from node.clock import read_boottime
 from node.core.user_facts import split_submit
-from node.execution.remote.traits import build_buffer_table
 from node.problems import Refused
+from node.remote.traits import build_buffer_table
 from node.service import ServiceHost
 from node.services.upstream.reports import describe_task
 from node.services.upstream.state import LocalTask, SiteState

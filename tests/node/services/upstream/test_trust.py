@@ -10,8 +10,8 @@ from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.sites import Assignment, SinkTraits
 from collect_node.schema.spec import PlacementSpec
 from node.config.config import load_config
-from node.execution.remote.traits import build_buffer_table
 from node.execution.sandbox import AssignmentRules
+from node.remote.traits import build_buffer_table
 from node.security.site_tokens import SiteToken
 from node.services.upstream.startup import build_policy, prepare_site
 from node.spec.assignments import check_assignment

@@ -1,7 +1,7 @@
 """The messages with which a site delivers the buffer of one stream, and the answers of the receiver.
 
     site -> receiver    (Begin, (Write*, Commit)*, Publish?)*, End
-    receiver -> site    Committed, Published, Notice; Refusal or Mismatch end the session
+    receiver -> site    Committed, Published, SinkNotice; Refusal or Mismatch end the session
 
 The site does not wait for an answer before it sends the next message. Each commit has a random id, and names no more
 than the id of the commit before it. The receiver stores the id as the position of the real sink. So the commits form a
@@ -16,10 +16,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin import Schema
-from collect_node.plugin.changes import ChangeStep
 from node.core.protocol.jobs import DeadLetter
-from node.execution.plugin_calls import SessionOutput
+from node.remote.session_calls import SessionOutput
+from plugins.encoding.encoded import EncodedBatch
 
 MAX_BATCH_BYTES = 64 << 20
 """The largest batch that a site may send, before compression."""
@@ -30,18 +29,6 @@ MAX_STATE_BYTES = 256 << 10
 _Number = Annotated[int, Meta(ge=0, lt=1 << 31)]
 _Name = Annotated[str, Meta(max_length=1000)]
 _CommitId = Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")]
-
-
-class EncodedBatch(msgspec.Struct, array_like=True):
-    """`size`: the bytes of `data` before compression. `announces`: the batch ends where it starts."""
-
-    stream: str
-    schema: Schema
-    change: ChangeStep | None
-    announces: bool
-    is_arrow: bool
-    size: int
-    data: bytes
 
 
 class SiteRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -153,7 +140,7 @@ class Refusal(msgspec.Struct, tag=14, array_like=True):
     letter: DeadLetter
 
 
-class Notice(msgspec.Struct, tag=15, array_like=True):
+class SinkNotice(msgspec.Struct, tag=15, array_like=True):
     """A warning of the sink, for example about values that it has changed."""
 
     text: str
@@ -167,4 +154,4 @@ class DeliveryReply(msgspec.Struct, array_like=True):
 
 
 SiteMessage = Begin | Write | Commit | Publish | End
-ReceiverMessage = Committed | Published | Mismatch | Refusal | Notice
+ReceiverMessage = Committed | Published | Mismatch | Refusal | SinkNotice

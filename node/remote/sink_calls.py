@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Effect, Sink
 from node.core.protocol.jobs import JobCounts
-from node.execution.remote.batches import EncodedBatch, decode_batch, decode_builtins, encode_batch, encode_builtins
+from plugins.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
+from plugins.encoding.encoded import EncodedBatch
 
 MAX_MESSAGE_BYTES = (1 << 32) - 1
 """Members of a mesh trust each other, so this is only what the length of a frame can express."""

@@ -1,16 +1,18 @@
 """Messages on the byte stream of a session. A frame is its length (4 bytes, big-endian) and one MessagePack value."""
 
 from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
 from collect_node.plugin import Permanent
 from node.calls import Ask
-from node.execution.loop import JobControl
-from node.execution.plugin_calls import ReadSession
+from node.remote.session_calls import ReadSession
 
 M = TypeVar("M")
+InterruptibleWait = Callable[[Callable[[], Awaitable[bytes]]], Awaitable[bytes | None]]
+"""See `JobControl.wait_interruptibly`."""
 
 
 def encode_frame(message: object) -> bytes:
@@ -45,8 +47,8 @@ class FrameReader(Generic[M]):
 class SessionEnd(Generic[M]):
     """The end of a session at the job that serves it. `session`: the `run` in the key of that job."""
 
-    def __init__(self, ask: Ask, control: JobControl, session: str, reader: FrameReader[M]) -> None:
-        self._ask, self._control, self._session, self._reader = ask, control, session, reader
+    def __init__(self, ask: Ask, wait: InterruptibleWait, session: str, reader: FrameReader[M]) -> None:
+        self._ask, self._wait, self._session, self._reader = ask, wait, session, reader
         self._messages = deque[M]()
         self._output = bytearray()
 
@@ -57,7 +59,7 @@ class SessionEnd(Generic[M]):
     async def receive(self) -> M | None:
         """Return the next message. None: the caller is gone, or the job must stop."""
         while not self._messages:
-            data = await self._control.wait_interruptibly(lambda: self._exchange(wait=True))
+            data = await self._wait(lambda: self._exchange(wait=True))
             if not data:
                 return None
             self._messages += self._reader.feed(data)

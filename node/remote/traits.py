@@ -10,7 +10,8 @@ from plugins.upstream import BUFFER_PREFIX, FLAGS, FLUSHES, MODES
 def describe_sink(table: PluginTable, registry: PluginRegistry) -> SinkTraits:
     """Raises Permanent if this node lacks the plugin."""
     plugin = registry.get_sink(table["plugin"])
-    flags = [flag for flag in FLAGS if getattr(plugin, flag)] + [FLUSHES] * (plugin.flush is not Sink.flush)
+    holds = (plugin.mirrors_changes, plugin.stages_runs, plugin.upserts_by_default, plugin.flush is not Sink.flush)
+    flags = [flag for flag, is_set in zip((*FLAGS, FLUSHES), holds, strict=True) if is_set]
     return SinkTraits(modes=sorted(plugin.modes), flags=flags, mode=table.get("mode", ""), key=table.get("key", []))
 
 

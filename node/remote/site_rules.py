@@ -2,15 +2,15 @@
 
 from collections.abc import Iterable, Sequence
 
-import pyarrow as pa
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Source, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
 from collect_node.plugin.context import SITE
 from collect_node.schema.spec import TaskSpec
-from node.execution.remote.deliveries import SiteRun
+from node.remote.deliveries import SiteRun
 from node.spec import streams
+from plugins.encoding.batches import append_constant
 from plugins.registry import PluginRegistry
 
 _SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
@@ -31,7 +31,7 @@ def add_site(batch: Batch, site: str) -> Batch:
     records, schema = batch.records, batch.schema
     if isinstance(records, Columns):
         table = records.table.select([name for name in records.table.column_names if not _is_site_field(name)])
-        records = Columns(table.append_column(SITE, pa.repeat(site, len(records))))
+        records = Columns(append_constant(table, SITE, site))
     else:
         given = [name for name in _list_fields(records) if _is_site_field(name)]
         for record in records:
@@ -51,7 +51,7 @@ def _list_fields(records: Sequence[Record]) -> Iterable[str]:
     return set[str]().union(*records)
 
 
-def _refuse(reason: str) -> Permanent:
+def _build_refusal(reason: str) -> Permanent:
     return Permanent(f"the task does not allow {reason}", code="forbidden")
 
 
@@ -67,21 +67,21 @@ class SiteRules:
         spec, table = self._spec, self._spec.sink[0]
         if run.stream:
             if self._source.has_streams is Source.has_streams or self._label not in ("", run.stream):
-                raise _refuse(f"the stream {run.stream!r}")
+                raise _build_refusal(f"the stream {run.stream!r}")
             self._check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):
-            raise _refuse(f"the name {run.label!r} for the stream {run.stream!r}")
+            raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
         if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
-            raise _refuse(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
+            raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
         modes = self._registry.get_sink(table["plugin"]).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
-            raise _refuse(f"the sink mode {run.mode!r}")
+            raise _build_refusal(f"the sink mode {run.mode!r}")
         if not run.stream and run.mode == "upsert" and tuple(table.get("key") or run.key) != run.key:
-            raise _refuse(f"the key {', '.join(run.key)}")
+            raise _build_refusal(f"the key {', '.join(run.key)}")
 
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
         if batch.change is not None and not run.changes:
-            raise _refuse("changes")
+            raise _build_refusal("changes")
         if batch.records or batch.schema.fields or (batch.change and batch.change.action):
             if not (run.stream or self._label):
                 self._check_stream(batch.stream)
@@ -96,7 +96,7 @@ class SiteRules:
         is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)
         is_excluded = any(streams.matches_stream(pattern, name) for pattern in excluded)
         if not is_wanted or is_excluded or streams.merge_stream_rules(self._spec, name).skip:
-            raise _refuse(f"the stream {name!r}")
+            raise _build_refusal(f"the stream {name!r}")
 
     def _check_fields(self, stream: str, batch: Batch) -> None:
         """Apply each `schema` transform that lists its fields again: the site may have left it out."""
@@ -107,4 +107,4 @@ class SiteRules:
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
                 names = {*_list_fields(batch.records), *batch.schema.index_fields()} - _OWN_FIELDS
                 if new := [name for name in names if not streams.may_have_field(name, table["fields"], later)]:
-                    raise _refuse(f"the field {min(new)!r}, which its transform schema does not list")
+                    raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

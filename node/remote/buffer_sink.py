@@ -23,10 +23,11 @@ from collect_node.plugin import (
 from collect_node.plugin.exact_json import from_json, to_json
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, Job, hash_position
-from node.execution.remote import buffer_calls as calls
-from node.execution.remote.deliveries import MAX_BATCH_BYTES, EncodedBatch, SiteRun, Write
-from node.execution.remote.streams import encode_frame
 from node.problems import PROBLEM_TYPE_PREFIX, Refused
+from node.remote import buffer_calls as calls
+from node.remote.deliveries import MAX_BATCH_BYTES, SiteRun, Write
+from node.remote.streams import encode_frame
+from plugins.encoding.encoded import EncodedBatch
 
 CHUNK_BYTES = 1 << 20
 """Compressed bytes that are sent to the node at once."""
@@ -108,7 +109,7 @@ class BufferSink(Sink[Any]):
             self._number += 1
             self._frames += encode_frame(Write(self._number, encoded))
             has_content = batch.records or batch.schema.fields or (step and step.action)
-            weight = encoded.size * (1 if encoded.is_arrow else _RECORD_WEIGHT) if has_content else 0
+            weight = encoded.size * (1 if encoded.is_arrow else _RECORD_WEIGHT) * bool(has_content)
             self._pending = replace(self._pending, weight=self._pending.weight + weight)
         has_action = self._pending.has_action or bool(step and step.action)
         self._pending = replace(
@@ -170,7 +171,7 @@ class BufferSink(Sink[Any]):
 
 def _encode_parts(batch: Batch) -> Iterator[EncodedBatch]:
     """Encode a batch, in halves if it is too large. Raises RecordError."""
-    from node.execution.remote.batches import encode_batch
+    from plugins.encoding.batches import encode_batch
 
     records, encoded = batch.records, encode_batch(batch)
     if encoded.size <= MAX_BATCH_BYTES:

@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, PositionMoved, Record, RecordError, RecordsRefused, Sink
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
-from node.execution.remote import sink_calls
-from node.execution.remote.batches import decode_builtins
-from node.execution.remote.sink_calls import (
+from node.execution.secrets import mask_secrets, replace_surrogates
+from node.remote import sink_calls
+from node.remote.sink_calls import (
     RefusedRecord,
     SentBatch,
     SinkFailure,
@@ -27,8 +27,8 @@ from node.execution.remote.sink_calls import (
     SinkState,
     encode_value,
 )
-from node.execution.remote.streams import FrameReader, SessionEnd
-from node.execution.secrets import mask_secrets, replace_surrogates
+from node.remote.streams import FrameReader, SessionEnd
+from plugins.encoding.batches import decode_builtins
 
 _COMMITS = ("commit", "flush", "commit_and_publish", "publish")
 """These are never interrupted; see `pipeline`."""
@@ -54,7 +54,7 @@ class SinkServer:
             FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES),
         )
         assert ask is not None
-        session = SessionEnd(ask, self._control, self._plugins.job.key.run, reader)
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.job.key.run, reader)
         try:
             while (request := await session.receive()) is not None:
                 self._control.shielded = request.method in _COMMITS

@@ -28,12 +28,12 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import Job, JobCounts, JobKey
-from node.execution.plugin_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
-from node.execution.remote import sink_calls
-from node.execution.remote.batches import decode_builtins
-from node.execution.remote.sink_calls import RefusedRecord, SentBatch, SinkReply, SinkRequest
-from node.execution.remote.streams import FrameReader, encode_frame
 from node.problems import Refused
+from node.remote import sink_calls
+from node.remote.session_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
+from node.remote.sink_calls import RefusedRecord, SentBatch, SinkReply, SinkRequest
+from node.remote.streams import FrameReader, encode_frame
+from plugins.encoding.batches import decode_builtins
 
 KEEP_ALIVE_SECONDS = 15.0
 """A session ends after a minute without a call, and a source may be silent for longer."""

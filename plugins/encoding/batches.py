@@ -16,9 +16,7 @@ import pyarrow as pa
 from msgspec.msgpack import Ext
 
 from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError
-from node.execution.remote.deliveries import EncodedBatch
-
-__all__ = ["EncodedBatch", "decode_batch", "encode_batch"]
+from plugins.encoding.encoded import EncodedBatch
 
 MAX_CELLS = 100_000_000
 """Rows times columns of a batch. Arrow needs no bytes for a column of nulls, so the size alone is no limit."""
@@ -53,6 +51,11 @@ def decode_batch(encoded: EncodedBatch, number: int, *, max_bytes: int) -> Batch
 
 
 # ---- columns
+
+
+def append_constant(table: pa.Table, name: str, value: str) -> pa.Table:
+    """Add a column that has the same text in each row."""
+    return table.append_column(name, pa.repeat(value, table.num_rows))
 
 
 def _decode_dictionaries(table: pa.Table) -> pa.Table:

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, JsonText, Permanent, RecordError
-from node.execution.remote.batches import EncodedBatch, decode_batch, encode_batch
+from plugins.encoding.batches import decode_batch, encode_batch
+from plugins.encoding.encoded import EncodedBatch
 from plugins.mongodb.types import TYPED_OPTIONS
 
 LIMIT = 1 << 20

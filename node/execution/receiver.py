@@ -26,11 +26,11 @@ from node.execution.dead_letters import DeadLetters
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
 from node.execution.records import to_json_batch
-from node.execution.remote import deliveries as wire
-from node.execution.remote.batches import decode_batch
-from node.execution.remote.site_rules import SiteRules, add_site, add_site_to_key
-from node.execution.remote.streams import FrameReader, SessionEnd
 from node.execution.sinks import ShardSink
+from node.remote import deliveries as wire
+from node.remote.site_rules import SiteRules, add_site, add_site_to_key
+from node.remote.streams import FrameReader, SessionEnd
+from plugins.encoding.batches import decode_batch
 from state.facts import StreamPlan
 
 MAX_UNCOMMITTED_BYTES = 256 << 20
@@ -69,13 +69,13 @@ def _decode_head(position: Position) -> wire.Head | None:
     return None if position is None else msgspec.convert(position, wire.Head)
 
 
-class Receiver:
+class DeliveryReceiver:
     """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
         assert plugins.process_host.ask is not None
         reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES)
-        self._session = SessionEnd(plugins.process_host.ask, control, plugins.job.key.run, reader)
+        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
         self._task_plugins, self._rules = plugins, SiteRules(plugins.spec, plugins.registry)
         self._run: _ReceivedRun | None = None
 
@@ -264,7 +264,7 @@ class _ReceivedRun:
         if notices := self._plugins.take_notices():
             changed = [f"{reason} ({count:,} values)" for reason, (count, *_) in notices.changed.items()]
             for text in (*notices.warnings, *changed):
-                self._session.send(wire.Notice(text))
+                self._session.send(wire.SinkNotice(text))
 
     async def publish(self, publish: wire.Publish) -> None:
         assert self._sink is not None

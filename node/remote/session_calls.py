@@ -1,0 +1,67 @@
+"""The calls of a session; see `node.services.sessions`."""
+
+import msgspec
+
+from node.calls import Call
+from node.core.protocol.jobs import Job
+
+MAX_SESSION_BYTES = 2 << 20
+"""Maximum bytes in one call of a session, in each direction."""
+
+
+class OpenSession(Call[str], name="session.open"):
+    """Start a job of the `UNLEASED_KINDS` on a node that can run the sinks of its spec. Answer: the id of the session.
+
+    `roots`, `origin`: see `TaskRequirements`. `owner`: the site that alone may use the session.
+    `node`: start the job there, because a steward has already chosen.
+    """
+
+    job: Job
+    roots: dict[str, str] = {}
+    origin: str = ""
+    owner: str = ""
+    node: str = ""
+
+
+class SessionOutput(msgspec.Struct, array_like=True):
+    """What the job of a session has written since the last call.
+
+    `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
+    """
+
+    data: bytes = b""
+    is_full: bool = False
+    has_ended: bool = False
+    error: str = ""
+    code: str = ""
+    retryable: bool = True
+
+
+class ExchangeSession(Call[SessionOutput], name="session.exchange"):
+    """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute.
+
+    `number`: counts the calls from 0, if they may be repeated or lost on their way. A wrong one ends the session.
+    """
+
+    session: str
+    data: bytes = b""
+    wait: bool = False
+    owner: str = ""
+    number: int | None = None
+
+
+class CloseSession(Call[None], name="session.close"):
+    """End the input of a session's job."""
+
+    session: str
+
+
+class ReadSession(Call[bytes], name="session.read"):
+    """The job of a session -> its node: pass on `output`, and `wait` for input. Answer: the input; empty at its end."""
+
+    session: str
+    output: bytes
+    wait: bool
+
+
+SESSION_CALLS = (OpenSession, ExchangeSession, CloseSession, ReadSession)

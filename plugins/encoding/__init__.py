@@ -1,0 +1,7 @@
+"""Encodes batches for a sink in another process, and decodes those that are not trusted.
+
+    batches  the encoding; it imports pyarrow
+    encoded  the result
+
+May import the modules directly below `plugins`, and `plugins.mongodb.types`.
+"""

@@ -1,0 +1,18 @@
+"""A batch on its way. This module does not import pyarrow."""
+
+import msgspec
+
+from collect_node.plugin import Schema
+from collect_node.plugin.changes import ChangeStep
+
+
+class EncodedBatch(msgspec.Struct, array_like=True):
+    """`size`: the bytes of `data` before compression. `announces`: the batch ends where it starts."""
+
+    stream: str
+    schema: Schema
+    change: ChangeStep | None
+    announces: bool
+    is_arrow: bool
+    size: int
+    data: bytes
