@@ -81,8 +81,11 @@ class ItemRecorder:
         self._implied -= self._selectors.keys()
         """The fields that no selector gives."""
         named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
+        plain = FieldSelector(
+            decimal_separator="." if options.jsonld or (options.detail and options.detail.jsonld) else None
+        )
         self._types = {
-            name: FieldConverter.parse(text, self._selectors.get(name, FieldSelector())) for name, text in named.items()
+            name: FieldConverter.parse(text, self._selectors.get(name, plain)) for name, text in named.items()
         }
         self._needs_detail = not self._key or any(
             name in extractor.detail_fields or name not in {"url", *extractor.fields} for name in self._key

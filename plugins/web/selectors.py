@@ -27,6 +27,8 @@ _CURRENCY = (
 _AMOUNT = re.compile(rf"([+-]?)(?:(?:{_CURRENCY}) ?){{0,2}}(.*?)(?:[.,][-\u2013\u2014]+)?(?: ?(?:{_CURRENCY})){{0,2}}")
 """A sign and a number. `12,-` is a whole amount."""
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2}[.,]000")
+_AMBIGUOUS = re.compile(r"\D*[1-9]\d{0,2}(?:\.\d{3}\D*|,\d{3}\s*(?:€|EUR))")
+"""Numbers that are a thousand times larger or smaller in much of Europe."""
 MAX_NUMBER_LENGTH = 1000
 _GROUPED_NUMBERS = {
     ".": re.compile(r"[+-]?[1-9]\d{0,2}(?:[,'\u2019\s]\d{2,3})*[,'\u2019\s]\d{3}(?:\.\d+)?"),
@@ -37,7 +39,10 @@ _GROUPED_NUMBERS = {
 
 _Type = Annotated[str, about("The type of the value.", "decimal")]
 _Format = Annotated[str, about("The form of a date or time, as for `strptime`.", "%d.%m.%Y")]
-_Separator = Annotated[Literal[".", ","], about("What precedes the fraction of a number.", ",")]
+_Separator = Annotated[
+    Literal[".", ","] | None,
+    about("What precedes the fraction of a number. By default a point, but a number such as `1.299` is refused.", ","),
+]
 
 
 class TypeOptions(PluginOptions, kw_only=True):
@@ -45,7 +50,7 @@ class TypeOptions(PluginOptions, kw_only=True):
 
     type: _Type
     format: _Format = ""
-    decimal_separator: _Separator = "."
+    decimal_separator: _Separator = None
 
 
 class FieldSelector(PluginOptions, kw_only=True):
@@ -60,7 +65,7 @@ class FieldSelector(PluginOptions, kw_only=True):
     all: Annotated[bool, about("Take a list of all matches instead of the first one.", True)] = False
     type: _Type = ""
     format: _Format = ""
-    decimal_separator: _Separator = "."
+    decimal_separator: _Separator = None
     optional: Annotated[bool, about("It is no fault if the selector stops finding values.", True)] = False
 
     def __str__(self) -> str:
@@ -150,7 +155,8 @@ class FieldConverter(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, text: str | TypeOptions, selector: FieldSelector) -> "FieldConverter":
         if isinstance(text, TypeOptions):
-            return cls.parse(text.type, msgspec.structs.replace(selector, **msgspec.structs.asdict(text)))
+            given = {name: value for name, value in msgspec.structs.asdict(text).items() if value}
+            return cls.parse(text.type, msgspec.structs.replace(selector, **given))
         parsed = parse_type(text)
         return cls(parsed.children[0].type if parsed.kind == "list" and selector.all else parsed, selector)
 
@@ -168,7 +174,10 @@ class FieldConverter(msgspec.Struct, frozen=True):
             if not (value := value.strip()):
                 return None
             if kind in INTEGER_RANGES or kind in FLOAT_KINDS or kind == "decimal":
-                value = _normalize_number(value, self.selector.decimal_separator, is_whole=kind in INTEGER_RANGES)
+                separator = self.selector.decimal_separator
+                if not (separator or self.selector.jsonld) and _AMBIGUOUS.fullmatch(value):  # JSON-LD prescribes "."
+                    raise ValueError('it is not a number without doubt, so set decimal_separator to "." or ","')
+                value = _normalize_number(value, separator or ".", is_whole=kind in INTEGER_RANGES)
             elif kind == "json":
                 value = msgspec.json.decode(value)
             elif self.selector.format:

@@ -66,6 +66,29 @@ def test_a_number_is_never_guessed(text: str) -> None:
         FieldConverter.parse("decimal", FieldSelector()).convert_field(text)
 
 
+@pytest.mark.parametrize(
+    ("text", "point", "comma"),
+    [("1.299 €", "1.299", "1299"), ("-12.500", "-12.5", "-12500"), ("1,299\xa0€", "1299", "1.299")],
+)
+def test_an_ambiguous_number_needs_a_separator(text: str, point: str, comma: str) -> None:
+    with pytest.raises(ValueError, match="set decimal_separator"):
+        FieldConverter.parse("decimal", FieldSelector()).convert_field(text)
+    selectors = (
+        FieldSelector(decimal_separator="."),
+        FieldSelector(jsonld="price"),
+        FieldSelector(decimal_separator=","),
+    )
+    values = [FieldConverter.parse("decimal", selector).convert_field(text) for selector in selectors]
+    assert values == [*map(Decimal, (point, point, comma))]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"), [("0.299", "0.299"), ("1.29 €", "1.29"), ("$1,299", "1299"), ("1299.500", "1299.5")]
+)
+def test_a_plain_number_needs_no_separator(text: str, value: str) -> None:
+    assert FieldConverter.parse("decimal", FieldSelector()).convert_field(text) == Decimal(value)
+
+
 def test_a_date_has_a_format() -> None:
     assert FieldConverter.parse("date", FieldSelector(format="%d.%m.%Y")).convert_field("31.01.2024") == dt.date(
         2024, 1, 31
