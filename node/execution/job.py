@@ -371,7 +371,8 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
         "state": "failed",
         "code": fault.code,
         "error": fault.message,
-        "retryable": fault.retryable,
+        # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
+        "retryable": fault.retryable or (fault.code == "credentials" and plugins.has_outdated_credentials()),
         "after": fault.after,
         "patience": fault.patience,
         "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),

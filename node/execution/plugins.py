@@ -56,6 +56,7 @@ from node.problems import Refused
 from node.remote.buffer_sink import BufferSink
 from node.spec import connections
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
+from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, writes_into_source
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
@@ -173,6 +174,8 @@ class JobPlugins:
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
+        self._first_connections: dict[str, connections.Connection] = {}
+        self._first_secrets: dict[str, str] = {}
         self.spec = decode_job_spec(job.spec)
         if job.stream is not None or (b"{stream}" in job.spec and not job.legacy):
             self.spec = narrow_spec(self.spec, job.stream, host.registry)
@@ -195,7 +198,18 @@ class JobPlugins:
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host)
         plugins.secret_values = self.secret_values
+        plugins._first_connections, plugins._first_secrets = self._first_connections, self._first_secrets
         return plugins
+
+    def has_outdated_credentials(self) -> bool:
+        """Check whether a connection or a secret has changed since this job first read it."""
+        secrets, tenant = self._host.secrets, self.job.tenant
+        try:
+            return any(secrets.get(name) != old for name, old in self._first_secrets.items()) or any(
+                secrets.read_connection(tenant, name).spec != old.spec for name, old in self._first_connections.items()
+            )
+        except Retryable:  # it is being replaced, or was deleted
+            return True
 
     def format_run_command(self, option: str, stream: str = "") -> str:
         """Return the command that runs the task with an option, for error messages."""
@@ -238,6 +252,8 @@ class JobPlugins:
         if self.writes_to_buffer:
             return BufferSink(self.job, self._host.ask, table)
         plugin_class = self.registry.get_sink(str(table["plugin"]))
+        if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
+            self._refuse_own_tables(table)
         if plugin_class.routes_changes and not self.job.legacy and self._follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
             sink = await plugin_class.create_change_sink(
@@ -246,6 +262,14 @@ class JobPlugins:
             if sink is not None:
                 return sink
         return await self._initialize_sink(table)
+
+    def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
+        """A connection may have changed since the task was checked. Version 1.0.0 allowed such tasks."""
+        if self.job.key.kind not in ("plan", "solo", "shard") or self.job.legacy:
+            return
+        source = {"table": self.stream_name} | self.spec.source
+        if writes_into_source(source, sink, lambda at: used.info if (used := self.read_connection(at)) else None):
+            raise Permanent(f"{OWN_TABLES} reads; {OWN_TABLES_REMEDY}", code="options")
 
     @property
     def writes_to_buffer(self) -> bool:
@@ -492,6 +516,7 @@ class JobPlugins:
                 code="permission",
             )
         self.secret_values.update(connections.iter_tunnel_secrets(connection.spec))
+        self._first_connections.setdefault(table["connection"], connection)
         return connection
 
     def _apply_connection(
@@ -567,6 +592,7 @@ class JobPlugins:
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
         value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
         self.secret_values.add(value)
+        self._first_secrets.setdefault(name, value)
         return value
 
     async def _replace_secret(self, table: Mapping[str, Any], path: Sequence[str | int], value: str) -> bool:

@@ -2,9 +2,12 @@
 
 from collect_node.plugin import Sink, Source
 from collect_node.plugin.options import PluginUsage
+from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.spec import streams
+from node.spec.connections import make_connection_key
+from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 
@@ -19,7 +22,7 @@ _UNNAMED = f"has {streams.PLACEHOLDER}, but"
 
 def is_allowed_if_legacy(item: ProblemItem) -> bool:
     """Check whether version 1.0.0 had no such error, so that the tasks from that time may have it."""
-    return item.message.startswith((_MIXED, _UNNAMED, _SEVERAL_SINKS))
+    return item.message.startswith((_MIXED, _UNNAMED, _SEVERAL_SINKS, f"{OWN_TABLES} reads"))
 
 
 def check_streams(
@@ -45,9 +48,7 @@ def check_streams(
             is_file = sink.locate_output(str(table.get("path"))) is not None
             if spec.source.get("idle") == "never" and is_file and not source.captures_changes:
                 problems.hints.append(_NEVER_PUBLISHED)
-            if source.captures_changes and _writes_into_source(spec.source, table):
-                remedy = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
-                problems.add(pointer, "would write into the tables that the task follows", remedy=remedy)
+            _check_own_tables(spec, table, plugins, pointer, problems)
             if separate and source.captures_changes and sink.routes_changes and not (is_file or sink.mirrors_changes):
                 _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
@@ -74,12 +75,17 @@ def check_streams(
             )
 
 
-def _writes_into_source(source: PluginTable, sink: PluginTable) -> bool:
-    """Check for the same address as it is written. Another name of the same server is not noticed."""
-    is_same_place = "url" in sink and all(source.get(key) == sink.get(key) for key in ("url", "schema", "connection"))
-    followed = source.get("table") or source.get("collection") or streams.PLACEHOLDER
-    written = str(sink.get("table") or sink.get("collection"))
-    return is_same_place and written.replace(streams.PLACEHOLDER, str(source.get("stream") or followed)) == followed
+def _check_own_tables(
+    spec: TaskSpec, sink: PluginTable, plugins: PluginChecker, pointer: str, problems: SpecProblems
+) -> None:
+    def find_connection(table: PluginTable) -> ConnectionInfo | None:
+        name = table.get("connection")
+        return plugins.context.connections.get(make_connection_key(spec.tenant, name)) if name else None
+
+    follows = plugins.registry.get_source(spec.source["plugin"]).captures_changes
+    is_sql = spec.source["plugin"] == sink["plugin"] == "sql"
+    if (follows or is_sql) and writes_into_source(spec.source, sink, find_connection):
+        problems.add(pointer, f"{OWN_TABLES} {'follows' if follows else 'reads'}", remedy=OWN_TABLES_REMEDY)
 
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

@@ -372,8 +372,8 @@ class LogFollower:
         try:
             self._add_batch(name, "", [], await self._source.read_schema(name))
         except Permanent as error:
-            self._position.tables[name].live, self._loads.failures[name] = False, error
-            self._poll_at = 0
+            self._loads.record_failure(name, error)
+            self._position.tables[name].live, self._poll_at = False, 0
 
     def _find_reload(self, name: str, state: TableState, info: TableInfo) -> Reload | None:
         rules = self._task.get_rules(name)

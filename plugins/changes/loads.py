@@ -80,6 +80,12 @@ class TableLoads:
     def list_reads(self) -> list[asyncio.Task[Any]]:
         return [read for load in self.by_table.values() for read in load.reads.values()]
 
+    def record_failure(self, table: str, error: Permanent) -> None:
+        """Note that a table cannot be read. A refused login is raised, because it is no fault of one table."""
+        if error.code == "credentials":
+            raise error
+        self.failures[table] = error
+
     async def take_pages(self, changed: Collection[str]) -> list[tuple[str, TablePage]]:
         """Return the pages that have arrived. Wait for those of the `changed` tables, which must
         precede the changes.
@@ -92,7 +98,7 @@ class TableLoads:
                 try:
                     result = load.reads.pop(part).result()
                 except Permanent as error:
-                    self.failures[table] = error
+                    self.record_failure(table, error)
                     continue
                 if part is None:
                     load.planned = result

@@ -36,9 +36,9 @@ TOML = {
     if kind == "toml"
 }
 FILES = {path.name: path.read_text() for path in (ROOT / "examples").glob("*.toml")}
-CONNECTIONS = dict.fromkeys(("api", "helpdesk"), "https://api.example.org") | dict.fromkeys(
-    ("store", "store-copy", "shop", "reports"), "postgresql://me@db.example.org/shop"
-)
+CONNECTIONS = dict.fromkeys(("api", "helpdesk"), "https://api.example.org") | {
+    name: f"postgresql://me@db.example.org/{name}" for name in ("store", "store-copy", "shop", "reports")
+}
 MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-01-01", "to": "2014-01-01"}}
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""

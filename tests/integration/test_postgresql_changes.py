@@ -304,6 +304,58 @@ async def test_a_task_does_not_follow_its_own_tables(task: Replication) -> None:
     assert task.source.fetch_rows("SELECT 1 FROM pg_tables WHERE tablename = 'copy_copy_t'") == []
 
 
+async def test_a_copy_does_not_replace_its_own_tables(task: Replication) -> None:
+    await task.change_source("CREATE TABLE t (id int PRIMARY KEY, name text); INSERT INTO t VALUES (1, 'secret')")
+    spec = {
+        "name": "copy",
+        "source": {"plugin": "sql", "url": task.source.url, "schema": "public"},
+        "transform": [{"plugin": "fields", "mask": {"name": "redact"}}],
+        "sink": {"connection": "copy", "table": "{stream}", "mode": "upsert"},
+    }
+    await task.client.add_connection("copy", task.source.url)
+    for path in ("/v1/tasks", "/v1/tasks/plan"):
+        with pytest.raises(ProblemError, match="would write into the tables that the task reads"):
+            await task.client.request("POST", path, dict, json=spec)
+    await task.client.add_connection("copy", task.sink.url)
+    await task.client.wait(await task.client.submit(spec), timeout=120)
+    await task.client.add_connection("copy", task.source.url)
+    with pytest.raises(RunFailed, match="would write into the tables that the task reads"):
+        await task.client.run("copy", timeout=120)
+    assert task.source.read_table("t") == [{"id": 1, "name": "secret"}]
+
+
+async def test_a_running_task_gets_the_new_password(tmp_path: Path) -> None:
+    """The source and the sink each open further connections while they run."""
+
+    async def set_password(task: Replication, password: str) -> None:
+        task.source.run(f"ALTER ROLE locked PASSWORD '{password}'")
+        for name, base in (("source", task.source), ("sink", task.sink)):
+            await task.client.add_connection(name, base.url.replace("postgres@", f"locked:{password}@"))
+
+    async def is_equal(task: Replication) -> bool:
+        assert (found := await task.client.get_task("follow")).state != "failed", found.reason
+        return not task.list_differences()
+
+    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), "-c", "wal_level=logical") as server:
+        async with start_replication(server, tmp_path) as task:
+            await task.change_source("CREATE ROLE locked LOGIN SUPERUSER; CREATE TABLE t (id int PRIMARY KEY)")
+            await set_password(task, "first-one")
+            source = {"plugin": "postgresql-changes", "connection": "source", "idle_timeout": "never"}
+            sink = {"connection": "sink", "table": "{stream}", "on_delete": "delete"}
+            await task.client.submit({**task.build_spec(), "source": source, "sink": sink})
+            await wait_until(lambda: is_equal(task), "the first load")
+            for number, base in enumerate((task.sink, task.source)):
+                await set_password(task, f"password-{number}")
+                base.run(
+                    "SELECT pg_terminate_backend(pid, 9000) FROM pg_stat_activity WHERE usename = 'locked' "
+                    "AND datname = current_database() AND backend_type = 'client backend'"
+                )
+                await task.change_source(
+                    f"CREATE TABLE t{number} (id int PRIMARY KEY); INSERT INTO t VALUES ({number})"
+                )
+                await wait_until(lambda: is_equal(task), "the changes")
+
+
 async def test_a_column_named_like_a_change_field_stops_its_table(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
     with pytest.raises(RunFailed, match="table t is stopped: its column _"):

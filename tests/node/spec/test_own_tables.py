@@ -1,0 +1,38 @@
+"""Which addresses lead to the tables of the source."""
+
+from typing import Any
+
+import pytest
+
+from collect_node.schema.connections import ConnectionInfo
+from node.spec.own_tables import writes_into_source
+
+POSTGRESQL = {"url": "postgresql://reader@localhost/shop", "schema": "public"}
+MYSQL = {"url": "mysql://reader@db/shop", "table": "orders"}
+FILE = {"path": "data/shop.db", "table": "orders"}
+
+
+def find_connection(table: dict[str, Any]) -> ConnectionInfo | None:
+    ssh = "me@bastion:22" if table.get("connection") == "tunnel" else None
+    return ConnectionInfo(name="a", url=POSTGRESQL["url"], plugin="sql", ssh=ssh) if "connection" in table else None
+
+
+@pytest.mark.parametrize(
+    ("source", "sink", "expected"),
+    [
+        (POSTGRESQL, {"url": "postgres://writer@127.0.0.1:5432/shop?sslmode=require"}, True),
+        (POSTGRESQL, {"connection": "direct"}, True),
+        (POSTGRESQL, {"connection": "tunnel"}, False),
+        (POSTGRESQL, {**POSTGRESQL, "schema": "copy"}, False),
+        (POSTGRESQL, {**POSTGRESQL, "table": "copy_{stream}"}, False),
+        (POSTGRESQL, {"url": "postgresql://reader@localhost:5433/shop"}, False),
+        (MYSQL, {"url": "mariadb://writer@db/other", "schema": "shop"}, True),
+        (MYSQL, {"url": "mysql://reader@db/other"}, False),
+        ({**MYSQL, "stream": "sales"}, {"url": MYSQL["url"]}, False),
+        (FILE, {"url": "sqlite:./data/shop.db", "table": "ORDERS"}, True),
+        (FILE, {"path": "data/copy.db"}, False),
+        ({"path": "data/shop.db", "query": "SELECT 1"}, {"path": "data/shop.db"}, False),
+    ],
+)
+def test_addresses_are_compared(source: dict[str, Any], sink: dict[str, Any], *, expected: bool) -> None:
+    assert writes_into_source(source, {"table": "{stream}", **sink}, find_connection) == expected
