@@ -70,6 +70,7 @@ nav:
           - Compare a copy with its source: diff.md
           - Cursors and state: state.md
           - Scheduling: scheduling.md
+          - Read here, write there: placement.md
           - Dependencies and steps: orchestration.md
           - Large runs: large-runs.md
           - Rate limits: rates.md

@@ -14,12 +14,14 @@ from typing import Any
 import asyncpg
 import psutil
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node.schema.connections import ConnectionSpec
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
-from tests.scenarios.mesh import Mesh, Node, NodeSetup, wait_until
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, set_rate, wait_for_end, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 AT_A, AT_B = {"placement": {"nodes": ["a"]}}, {"placement": {"nodes": ["b"]}}
@@ -171,6 +173,48 @@ async def test_records_refused_at_commit_are_dead_letters_and_steps_run_at_the_s
     await wait_until(is_complete, "the dead letters are replayed")
 
 
+async def test_a_slow_sink_holds_the_source_back(client: AsyncClient) -> None:
+    """The first page is larger than a message between nodes."""
+    pages = [[{"page": n, "text": random.Random(n).randbytes(10 if n else 5 << 20).hex()}] for n in range(30)]
+    received, leads = list[Any](), list[int]()
+
+    async def serve_page(request: web.Request) -> web.Response:
+        number = int(request.query["page"]) - 1
+        leads.append(number - len(received))
+        return web.json_response(pages[number] if number < len(pages) else [])
+
+    async def accept_records(request: web.Request) -> web.Response:
+        await asyncio.sleep(0.05)
+        received.append(await request.json())
+        return web.json_response({})
+
+    app = web.Application(client_max_size=1 << 30)
+    app.add_routes([web.get("/", serve_page), web.post("/", accept_records)])
+    async with TestServer(app) as server:
+        url = str(server.make_url("/"))
+        source = {"plugin": "http", "url": url, "params": {"page": "{page}"}, **AT_A}
+        await run_new_task(client, {"source": source, "sink": {"plugin": "http", "url": url, "batch_size": 1, **AT_B}})
+    assert [page[0]["page"] for page in received] == list(range(30))
+    assert received == pages
+    assert max(leads) <= 3
+
+
+async def test_the_notices_and_errors_of_a_remote_sink_reach_the_run(
+    nodes: dict[str, RunningNode], client: AsyncClient
+) -> None:
+    insert_rows(nodes["a"].root / "wide.db", "t", range(3))
+    query(nodes["b"].root / "narrow.db", "CREATE TABLE t (id INTEGER PRIMARY KEY)")
+    source = {"plugin": "sql", "path": "wide.db", "table": "t", **AT_A}
+    sink = {"plugin": "sqlite", "path": "narrow.db", "table": "t", "key": ["id"], **AT_B}
+    run = (await client.get_task(await run_new_task(client, {"source": source, "sink": sink}))).run
+    assert run is not None
+    assert "amount" in str(run.schema_changes)
+
+    (nodes["b"].root / "text.db").write_text("not a database, " * 100)
+    with pytest.raises(RunFailed, match="sink sqlite: .*not a"):
+        await run_new_task(client, {"source": source, "sink": sink | {"path": "text.db"}, "retry": {"attempts": 1}})
+
+
 async def test_mistakes_are_explained(client: AsyncClient) -> None:
     source, sink = {"plugin": "bench", "records": 1}, {"plugin": "jsonl", "path": "never"}
     with pytest.raises(ProblemError) as refused:
@@ -193,7 +237,7 @@ async def test_mistakes_are_explained(client: AsyncClient) -> None:
     assert "set placement in [source] or [sink]" in await explain({"sink": sink | {"path": "onlyb:never"}, **AT_A})
 
 
-async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logical: str, tmp_path: Path) -> None:
+async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(postgresql_logical: str, tmp_path: Path) -> None:
     """No placement: the readers have only the password of the source, and the writers only that of the sink."""
     source, sink = ScratchDatabase(postgresql_logical), ScratchDatabase(postgresql_logical)
     source.run("CREATE TABLE t (id int PRIMARY KEY, n numeric)", "INSERT INTO t VALUES (0, 0)")
@@ -207,7 +251,7 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
     spec = {
         "name": "follow",
         "mode": "incremental",
-        "source": {"plugin": "postgresql-changes", "url": source.url, "password": {"secret": "IN"}},
+        "source": {"plugin": "postgresql-changes", "url": source.url, "password": {"secret": "IN"}, "idle_timeout": "never"},
         "sink": {
             "plugin": "sql",
             "url": sink.url,
@@ -216,13 +260,21 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
             "on_delete": "delete",
         },
     }
+    shop, copy = ScratchDatabase(postgresql_logical), ScratchDatabase(postgresql_logical)
+    shop.run("CREATE TABLE t AS SELECT n AS id, md5(n::text) FROM generate_series(1, 50000) AS n", "ALTER TABLE t ADD PRIMARY KEY (id)")
+    full = {
+        "name": "full",
+        "source": {"plugin": "sql", "url": shop.url, "password": {"secret": "IN"}, "table": "t"},
+        "sink": {"plugin": "sql", "url": copy.url, "password": {"secret": "OUT"}, "table": "t", "mode": "append"},
+        "limits": {"rate": 200, "shards": 6},
+    }
 
     async def write_changes() -> None:
         for n in itertools.count(1):
             script = (
                 f"INSERT INTO t VALUES ({n}, {n}.10); DELETE FROM t WHERE id = {n // 3}; INSERT INTO log VALUES ({n})"
             )
-            await asyncio.to_thread(source.run, script)
+            await asyncio.to_thread(source.run, *script.split(";"))
             await asyncio.sleep(0.05)
 
     def read_tables(base: ScratchDatabase) -> list[Any]:
@@ -234,15 +286,18 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
         goal = len(read_tables(source)[1]) + 5
 
         async def has_arrived() -> bool:
+            task = await client.get_task("follow")
+            assert task.state not in ("failed", "succeeded"), task
             return len(read_tables(sink)[1]) >= goal
 
-        await wait_until(has_arrived, "new changes arrive", 180, 0.3)
+        await wait_until(has_arrived, "new changes arrive", 60, 0.3)
 
     async def is_equal() -> bool:
         return read_tables(source) == read_tables(sink)
 
     async with mesh, AsyncClient([node.url for node in mesh.nodes]) as client:
         await wait_until(lambda: client.submit(spec), "the secrets are known")
+        await client.submit(full)
         writer = asyncio.create_task(write_changes())
         try:
             for side in ("out", "in"):
@@ -259,6 +314,9 @@ async def test_a_change_stream_survives_the_loss_of_either_node(postgresql_logic
             writer.cancel()
         await wait_until(is_equal, "the copy equals the source", 180, 0.3)
         await client.delete_task("follow")
+        await set_rate(mesh.nodes[0], "full", 1e6)
+        assert (await wait_for_end(mesh.nodes[0], "full", 120)).state == "succeeded"
+        assert copy.fetch_rows("SELECT id, md5 FROM t ORDER BY id") == shop.fetch_rows("SELECT * FROM t ORDER BY id")
 
 
 def is_connected(node: Node, base: ScratchDatabase) -> bool:
