@@ -19,9 +19,11 @@ from aiohttp.test_utils import TestServer
 
 from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node.schema.connections import ConnectionSpec
+from collect_node.schema.spec import TaskSpec
+from node.spec.versions import list_new_features
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
-from tests.scenarios.mesh import Mesh, Node, NodeSetup, set_rate, wait_for_end, wait_until
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_task, set_rate, wait_for_end, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 AT_A, AT_B = {"placement": {"nodes": ["a"]}}, {"placement": {"nodes": ["b"]}}
@@ -211,8 +213,13 @@ async def test_the_notices_and_errors_of_a_remote_sink_reach_the_run(
     assert "amount" in str(run.schema_changes)
 
     (nodes["b"].root / "text.db").write_text("not a database, " * 100)
-    with pytest.raises(RunFailed, match="sink sqlite: .*not a"):
+    with pytest.raises(RunFailed, match=r"sink sqlite: .*not a"):
         await run_new_task(client, {"source": source, "sink": sink | {"path": "text.db"}, "retry": {"attempts": 1}})
+
+
+def test_version_1_lacks_the_placement_of_a_side() -> None:
+    spec = TaskSpec(source={"plugin": "bench", **AT_A}, sink=[{"plugin": "bench", **AT_B}])
+    assert [*list_new_features(spec)] == ["/source/placement", "/sink/placement"]
 
 
 async def test_mistakes_are_explained(client: AsyncClient) -> None:
@@ -237,7 +244,9 @@ async def test_mistakes_are_explained(client: AsyncClient) -> None:
     assert "set placement in [source] or [sink]" in await explain({"sink": sink | {"path": "onlyb:never"}, **AT_A})
 
 
-async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(postgresql_logical: str, tmp_path: Path) -> None:
+async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(
+    postgresql_logical: str, tmp_path: Path
+) -> None:
     """No placement: the readers have only the password of the source, and the writers only that of the sink."""
     source, sink = ScratchDatabase(postgresql_logical), ScratchDatabase(postgresql_logical)
     source.run("CREATE TABLE t (id int PRIMARY KEY, n numeric)", "INSERT INTO t VALUES (0, 0)")
@@ -251,7 +260,12 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(po
     spec = {
         "name": "follow",
         "mode": "incremental",
-        "source": {"plugin": "postgresql-changes", "url": source.url, "password": {"secret": "IN"}, "idle_timeout": "never"},
+        "source": {
+            "plugin": "postgresql-changes",
+            "url": source.url,
+            "password": {"secret": "IN"},
+            "idle_timeout": "never",
+        },
         "sink": {
             "plugin": "sql",
             "url": sink.url,
@@ -261,7 +275,10 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(po
         },
     }
     shop, copy = ScratchDatabase(postgresql_logical), ScratchDatabase(postgresql_logical)
-    shop.run("CREATE TABLE t AS SELECT n AS id, md5(n::text) FROM generate_series(1, 50000) AS n", "ALTER TABLE t ADD PRIMARY KEY (id)")
+    shop.run(
+        "CREATE TABLE t AS SELECT n AS id, md5(n::text) FROM generate_series(1, 50000) AS n",
+        "ALTER TABLE t ADD PRIMARY KEY (id)",
+    )
     full = {
         "name": "full",
         "source": {"plugin": "sql", "url": shop.url, "password": {"secret": "IN"}, "table": "t"},
@@ -286,7 +303,7 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(po
         goal = len(read_tables(source)[1]) + 5
 
         async def has_arrived() -> bool:
-            task = await client.get_task("follow")
+            task = await fetch_task(next(node for node in mesh.nodes if node.running), "follow")
             assert task.state not in ("failed", "succeeded"), task
             return len(read_tables(sink)[1]) >= goal
 

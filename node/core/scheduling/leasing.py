@@ -159,9 +159,10 @@ class Leasing:
 
     def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:
         """List the nodes that can run each sink of a task by itself, for work that needs no source."""
-        whole = [] if needs.has_placed_sides else self._list_matching_nodes(needs)
+        whole = [] if needs.has_placed_sides or needs.steps else self._list_matching_nodes(needs)
         sinks = [] if whole else self.split_needs(msgspec.structs.replace(needs, steps=None))[1:]
-        return [*map(self._list_matching_nodes, sinks)] or [whole] * (len(needs.spec.sink) if needs.spec else 1)
+        count = len(needs.spec.sink) if needs.spec else 1
+        return [*map(self._list_matching_nodes, sinks)] or [whole or self._list_matching_nodes(needs)] * count
 
     def choose_sink_nodes(self, needs: TaskRequirements, node: NodeId, seed: str = "") -> tuple[str, ...]:
         """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""

@@ -37,7 +37,7 @@ async def export_folder(root: Path, meanwhile: Callable[[int], None] = do_nothin
     """`meanwhile(n)` is called after the n-th piece."""
     exporter = Exporter(REGISTRY, FolderRoots({"default": root}))
     task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]}, streams=[], changes=None, legacy=False)
-    placement: Any = SimpleNamespace(task=task, nodes=[SimpleNamespace(id="a", eligible=True)])
+    placement: Any = SimpleNamespace(task=task, sink_nodes=[], nodes=[SimpleNamespace(id="a", eligible=True)])
 
     async def ask(_node: str, call: ReadExportPiece) -> ExportPiece:
         return await exporter.read_piece(call)
