@@ -170,7 +170,7 @@ class TopApp:
         self.draw_screen()
 
     async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
-        message = await watcher.control_tasks(command.action, *command.refs)
+        message = await watcher.control_tasks(command.action, *command.refs, site=command.site)
         self.ui = replace(self.ui, message=message)
         self.wake.set()
         self.draw_screen()

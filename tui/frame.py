@@ -17,6 +17,7 @@ from tui.panels import (
     render_members,
     render_plain,
     render_shards,
+    render_sites,
     render_state,
     render_status_line,
     render_streams,
@@ -38,8 +39,14 @@ def render_frame(
     top = view.build_header(snapshot, now)
     lines_left = height - 3 - min(3, len(top.warnings)) - 1
     if ui.help:
-        return Group(render_header(top), render_help(), render_status_line(ui, snapshot))
-    renderers = {"cluster": _render_cluster, "nodes": _render_nodes, "node": _render_node, "task": _render_task}
+        return Group(render_header(top), render_help(has_sites=snapshot.has_sites), render_status_line(ui, snapshot))
+    renderers = {
+        "cluster": _render_cluster,
+        "nodes": _render_nodes,
+        "node": _render_node,
+        "task": _render_task,
+        "sites": _render_sites,
+    }
     body = (_render_page if ui.page else renderers[ui.screen])(snapshot, ui, lines_left)
     return Group(render_header(top), *body, render_status_line(ui, snapshot))
 
@@ -59,6 +66,12 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
 
 def _render_nodes(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     yield render_members(view.build_member_rows(snapshot), ui, height=lines_left - BORDER_LINES)
+
+
+def _render_sites(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    sites, cursor = view.list_shown_sites(snapshot, ui), ui.cursor if ui.focus == "sites" else None
+    as_of = snapshot.cluster.as_of if snapshot.cluster else ""
+    yield render_sites(sites, as_of, height=lines_left - BORDER_LINES, cursor=cursor)
 
 
 def _render_page(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
@@ -114,8 +127,15 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
         "note": row.note or "-",
     }
+    if task.sites is not None:
+        del facts["progress"]
+        facts["records"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
+        facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
     yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
-    yield from _render_task_lists(snapshot, ui, task.run.shards if task.run else {}, lines_left - len(facts) - 2)
+    if task.sites is not None:
+        yield from _render_sites(snapshot, ui, lines_left - len(facts) - 2)
+    else:
+        yield from _render_task_lists(snapshot, ui, task.run.shards if task.run else {}, lines_left - len(facts) - 2)
 
 
 def _render_task_lists(

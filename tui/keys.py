@@ -1,9 +1,10 @@
 """Handles a key press: decides what to show next, and which action to request. Pure."""
 
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node.schema.sites import Site
 from tui import view
 from tui.pages import MESH_PAGES
 from tui.view import ControlCommand, Snapshot, TextPage, UiState
@@ -25,6 +26,7 @@ HELP = (
     ("1 … 9", "another mesh, where several are watched"),
     ("? q", "this help; quit"),
 )
+SITES_HELP = ((":sites", "the sites; there, p r n act on all tasks of the selected site"),)
 ALIASES = {"j": "down", "k": "up", "g": "home", "G": "end"}
 PAGES = {"w": "why", "e": "errors", "l": "log", "y": "spec"}
 ACTIONS = {"p": "pause", "c": "cancel", "n": "run", "d": "delete"}
@@ -52,6 +54,8 @@ def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit
 
 
 def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
+    if ui.focus == "sites" and key in (*ACTIONS, "r", "+", "-", "t"):
+        return _request_site_action(ui, key, snapshot)
     if key in (*ACTIONS, "r", "+", "-"):
         return _request_confirmation(ui, _choose_action(ui, key, snapshot), snapshot)
     if key in PAGES:
@@ -69,11 +73,33 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 def get_selected_task(ui: UiState, snapshot: Snapshot) -> str | None:
     """Return the id of the task under the cursor, or of the open task."""
     if ui.page is not None:
-        return ui.page.ref or None
+        return None if ui.page.name == "site" else ui.page.ref or None
     if ui.screen == "task":
         return ui.ref
     rows = view.build_task_rows(snapshot, ui)
     return rows[min(ui.cursor, len(rows) - 1)].id if rows and ui.focus == "tasks" else None
+
+
+def _get_selected_site(ui: UiState, snapshot: Snapshot) -> Site | None:
+    sites = view.list_shown_sites(snapshot, ui)
+    if ui.page is not None:
+        return next((site for site in sites if site.name == ui.page.ref), None)
+    return sites[min(ui.cursor, len(sites) - 1)] if sites else None
+
+
+def _request_site_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
+    """Ask before acting on the open task at the selected site, or else on all its tasks."""
+    if ui.readonly:
+        return replace(ui, message="read only: started with --readonly")
+    if key not in "prn":
+        return replace(ui, message="at one site: p pauses, r resumes or retries, n runs")
+    if (site := _get_selected_site(ui, snapshot)) is None or not site.tasks:
+        return replace(ui, message="no site with a task selected")
+    paused = [task for task in site.tasks if task.paused or task.state == "paused"]
+    failed = [task for task in site.tasks if task.last_run == "failed"]
+    action = ACTIONS.get(key, "retry" if failed and not paused else "resume")
+    refs = tuple(task.task for task in (failed if action == "retry" else site.tasks))
+    return replace(ui, unconfirmed=ControlCommand(action, refs, site.name))
 
 
 def _handle_confirmation(ui: UiState, command: ControlCommand, key: str) -> tuple[UiState, ControlCommand | None]:
@@ -102,11 +128,15 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
     if word in SETTINGS and value:
         return _request_confirmation(ui, f"{word}={value.strip()}", snapshot)
     start = replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)
+    start = replace(start, filter="") if ui.screen == "sites" else start
     if word == "tenant":
         return replace(start, tenant=value.strip() or None)
-    name = next((name for name in VIEWS if name.startswith(word)), None)
+    views = (*VIEWS, "sites") if snapshot.has_sites else VIEWS
+    name = next((name for name in views if name.startswith(word)), None)
+    if name == "sites":
+        return replace(start, screen="sites", focus="sites", filter="")
     if name is None:
-        return replace(ui, message=f"try {' '.join(VIEWS)}, rate 50/s, priority 9")
+        return replace(ui, message=f"try {' '.join(views)}, rate 50/s, priority 9")
     places = {"tasks": start, "nodes": replace(start, screen="nodes", focus="members")}
     return places.get(name, replace(start, page=TextPage(name)))
 
@@ -134,7 +164,9 @@ def _choose_action(ui: UiState, key: str, snapshot: Snapshot) -> str:
     if key in ("+", "-"):
         priority = max((task.priority for task in tasks), default=5) + int(f"{key}1")
         return f"priority={max(0, min(9, priority))}"
-    return ACTIONS.get(key, "retry" if any(task.state in RETRYABLE_STATES for task in tasks) else "resume")
+    at_sites = [task.sites.statuses for task in tasks if task.sites and task.state == "scheduled"]
+    has_failed = any(task.state in RETRYABLE_STATES for task in tasks) or any("failing" in at for at in at_sites)
+    return ACTIONS.get(key, "retry" if has_failed else "resume")
 
 
 def _request_confirmation(ui: UiState, action: str, snapshot: Snapshot) -> UiState:
@@ -152,8 +184,9 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return _open_selection(ui, snapshot)
     if key == "tab" and ui.screen == "cluster":
         return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
-    if key == "tab" and ui.screen == "task" and snapshot.streams:
-        return replace(ui, focus="streams" if ui.focus == "tasks" else "tasks", cursor=0)
+    if key == "tab" and ui.screen == "task" and (snapshot.streams or snapshot.sites):
+        other: Literal["sites", "streams"] = "sites" if snapshot.sites else "streams"
+        return replace(ui, focus=other if ui.focus == "tasks" else "tasks", cursor=0)
     if key == "esc":
         return _go_back(ui)
     if key in "123456789"[: ui.meshes] and ui.meshes > 1:
@@ -171,12 +204,16 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 
 def _go_back(ui: UiState) -> UiState:
     """Return to the list. In the list, remove the marks, and then the filter."""
+    if ui.screen == "sites" and ui.filter:
+        return replace(ui, filter="", cursor=0)
     if ui.screen != "cluster":
         return replace(ui, screen="cluster", ref="", focus="tasks", cursor=ui.cursor_before, cursor_before=0)
     return replace(ui, marks=frozenset()) if ui.marks else replace(ui, filter="", focus="tasks", cursor=0)
 
 
 def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
+    if ui.focus == "sites":
+        return len(view.list_shown_sites(snapshot, ui))
     if ui.screen == "task":
         return len(snapshot.streams if ui.focus == "streams" else snapshot.shards)
     if ui.focus == "members":
@@ -185,6 +222,9 @@ def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
 
 
 def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:
+    if ui.focus == "sites":
+        site = _get_selected_site(ui, snapshot)
+        return replace(ui, page=TextPage("site", site.name), scroll=0) if site else ui
     if ui.focus == "members":
         rows = view.build_member_rows(snapshot)
         ref = rows[min(ui.cursor, len(rows) - 1)].id if rows else None

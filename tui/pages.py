@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from collect_node import AsyncClient
+from collect_node.site_status import describe_task_state
 
 
 async def _fetch_task_explanation(client: AsyncClient, ref: str) -> list[str]:
@@ -52,6 +53,17 @@ async def _fetch_tenants(client: AsyncClient, _: str) -> list[str]:
     return lines
 
 
+async def _fetch_site(client: AsyncClient, name: str) -> list[str]:
+    site = await client.get_site(name)
+    tasks = [
+        f"{task.name}  {describe_task_state(task)}  backlog {task.backlog_records:,}  "
+        f"delivered {task.delivered_records:,}"
+        for task in site.tasks
+    ]
+    head = f"{site.status}  last seen {site.last_seen or 'never'}  {site.address or ''}  {site.version or ''}"
+    return [head, *(problem.text for problem in site.problems), "", *tasks]
+
+
 PageFetcher = Callable[[AsyncClient, str], Awaitable[list[str]]]
 TASK_PAGES: dict[str, PageFetcher] = {
     "why": _fetch_task_explanation,
@@ -59,6 +71,7 @@ TASK_PAGES: dict[str, PageFetcher] = {
     "log": _fetch_task_events,
     "spec": _fetch_spec,
 }
+SITE_PAGES: dict[str, PageFetcher] = {"site": _fetch_site}
 MESH_PAGES: dict[str, PageFetcher] = {
     "failures": _fetch_failures,
     "alerts": _fetch_alerts,

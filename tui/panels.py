@@ -4,6 +4,7 @@
 - the header: health, rates, backlog, sparkline, and the source and age of the data
 - the members of the mesh: state, slots, load
 - tasks with their progress, and the streams and shards of one task
+- sites
 - the latest events, the help, and the bottom line
 """
 
@@ -16,7 +17,9 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
-from tui.keys import HELP
+from collect_node.schema.sites import Site
+from collect_node.site_status import CRITICAL, PROBLEM_RULES, format_summary, summarize_sites
+from tui.keys import HELP, SITES_HELP
 from tui.view import (
     Header,
     MemberRow,
@@ -26,6 +29,7 @@ from tui.view import (
     Tab,
     TaskRow,
     UiState,
+    build_site_row,
     describe_tasks,
     find_visible_rows,
     format_counts,
@@ -34,6 +38,9 @@ from tui.view import (
 Row = TypeVar("Row")
 Cells = list[Text | str]
 COLOURS = {
+    **dict.fromkeys(PROBLEM_RULES, "yellow"),
+    **dict.fromkeys(CRITICAL, "red"),
+    "online": "green",
     "alive": "green",
     "suspect": "yellow",
     "dead": "red",
@@ -61,7 +68,9 @@ WIDE_SCREEN, VERY_WIDE_SCREEN = 120, 170
 """Terminal widths from which more columns are shown."""
 ROUTE_COLUMN = "source → sink"
 MIN_SCREEN_WIDTHS = {
-    **dict.fromkeys(("region", "memory", "slots", "queued", "steward", "attempt", "position", "key"), WIDE_SCREEN),
+    **dict.fromkeys(
+        ("region", "memory", "slots", "queued", "steward", "attempt", "position", "key", "buffer"), WIDE_SCREEN
+    ),
     **dict.fromkeys(("source", "sink"), VERY_WIDE_SCREEN),
     **dict.fromkeys(("mode", "pr"), 150),
 }
@@ -69,6 +78,7 @@ MIN_SCREEN_WIDTHS = {
 MAX_ENDPOINT_WIDTH = 28
 NUMERIC_COLUMNS = frozenset(
     {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
+    | {"last seen", "backlog", "data age", "buffer", "dead"}
 )
 
 
@@ -249,15 +259,24 @@ def _render_shard_cells(row: ShardRow) -> Cells:
     return [render_plain(row.id), render_state(row.state), *details, row.records, render_plain(row.error)]
 
 
+def render_sites(sites: Sequence[Site], as_of: str, *, height: int, cursor: int | None) -> Listing[Site]:
+    def render_cells(site: Site) -> Cells:
+        name, status, *details = build_site_row(site, as_of)
+        return [render_plain(name), render_state(status), *map(render_plain, details)]
+
+    columns = ("site", "status", "last seen", "tasks", "backlog", "data age", "buffer", "dead", "")
+    return Listing(columns, sites, render_cells, cursor, format_summary(summarize_sites(sites)), height)
+
+
 def render_events(lines: Sequence[str], *, height: int) -> Panel:
     texts = [render_plain(line) for line in lines[-height:]] or [Text("none yet", style="bright_black")]
     visible = Text("\n", no_wrap=True, overflow="ellipsis").join(texts)
     return Panel(visible, title="events", title_align="left", height=height + 2)
 
 
-def render_help() -> Panel:
+def render_help(*, has_sites: bool = False) -> Panel:
     table = Table.grid(padding=(0, 3))
-    for key, text in HELP:
+    for key, text in HELP + SITES_HELP * has_sites:
         table.add_row(Text(key, style="bold cyan"), text)
     return Panel(table, title="keys", title_align="left")
 
@@ -270,9 +289,9 @@ def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     """Return the first that applies: a question, the text being typed, a message, or the keys."""
     if ui.unconfirmed is not None:
-        action, refs = ui.unconfirmed
+        action, refs, site = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
-        return f"{what} {describe_tasks(snapshot, refs)}?  y: yes, any other key: no"
+        return f"{what} {describe_tasks(snapshot, refs)}{f' at {site}' if site else ''}?  y: yes, any other key: no"
     if ui.typing is not None:
         return f"/{ui.typing}▏"
     if ui.command is not None:

@@ -9,9 +9,11 @@ import msgspec
 
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster, Node
+from collect_node.schema.sites import Site
 from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, StreamDetail, Task, TaskEndpoint
+from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 
-Screen = Literal["cluster", "nodes", "node", "task"]
+Screen = Literal["cluster", "nodes", "node", "task", "sites"]
 SORTS = ("state", "name", "rate", "progress", "priority")
 STATE_ORDER = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
 """The order by state."""
@@ -20,17 +22,21 @@ SPARKS = " ▁▂▃▄▅▆▇█"
 
 
 class TextPage(NamedTuple):
-    """A view of `tui.pages`, or "events". `ref`: the task that it is about."""
+    """A view of `tui.pages`, or "events". `ref`: the task or the site that it is about."""
 
     name: str
     ref: str = ""
 
 
 class ControlCommand(NamedTuple):
-    """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N."""
+    """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N.
+
+    `site`: only at this site.
+    """
 
     action: str
     refs: tuple[str, ...]
+    site: str | None = None
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -39,6 +45,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     `task`, `streams`, `shards`: the open task. `history`: records/s of the last answers, oldest first.
     `url`: the node that answered. `trouble`: why the last attempt failed; None if it succeeded.
     `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
+    `sites`: those of the open task, or else all, with problems first.
     """
 
     cluster: Cluster | None = None
@@ -54,10 +61,15 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     page: TextPage | None = None
     lines: tuple[str, ...] = ()
     unsorted: bool = False
+    sites: tuple[Site, ...] = ()
 
     @property
     def nodes(self) -> list[Node]:
         return self.cluster.nodes if self.cluster else []
+
+    @property
+    def has_sites(self) -> bool:
+        return bool(self.cluster and self.cluster.sites)
 
     @property
     def node_names(self) -> dict[str, str]:
@@ -74,7 +86,7 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
 
     screen: Screen = "cluster"
     ref: str = ""
-    focus: Literal["members", "tasks", "streams"] = "tasks"
+    focus: Literal["members", "tasks", "streams", "sites"] = "tasks"
     cursor: int = 0
     cursor_before: int = 0
     filter: str = ""
@@ -175,6 +187,18 @@ class ShardRow(NamedTuple):
     error: str
 
 
+class SiteRow(NamedTuple):
+    name: str
+    status: str
+    last_seen: str
+    tasks: str
+    backlog: str
+    data_age: str
+    buffer: str
+    dead_letters: str
+    note: str
+
+
 def build_header(snapshot: Snapshot, now: float) -> Header:
     """Build the top lines. Before the first response, they say so."""
     cluster, nodes = snapshot.cluster, snapshot.nodes
@@ -192,12 +216,17 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
         backlog=format_number(cluster.backlog if cluster else 0),
         eta=_format_backlog_eta(cluster),
         spark=format_sparkline(snapshot.history),
-        states="  ".join(f"{cluster.tasks[s]:,} {s}" for s in TASK_STATES if cluster.tasks.get(s)) if cluster else "",
+        states=_format_states(cluster) if cluster else "",
         source=snapshot.url,
         age="" if age is None else f"{age:.0f} s ago",
         stale=age is None or age > 3 or snapshot.trouble is not None,
         warnings=tuple(filter(None, [snapshot.trouble, *(cluster.warnings if cluster else [])])),
     )
+
+
+def _format_states(cluster: Cluster) -> str:
+    counts = [f"{cluster.tasks[state]:,} {state}" for state in TASK_STATES if cluster.tasks.get(state)]
+    return "  ".join([*counts, f"{format_count(cluster.sites, 'site')} (:sites)"] if cluster.sites else counts)
 
 
 def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active: bool) -> Tab:
@@ -276,6 +305,7 @@ def format_list_title(snapshot: Snapshot, shown: int) -> str:
 def describe_tasks(snapshot: Snapshot, refs: Sequence[str]) -> str:
     """Return the name of one task, or the number of several."""
     names = {task.id: task.name for task in snapshot.tasks}
+    names |= {task.task: task.name for site in snapshot.sites for task in site.tasks}
     return names.get(refs[0]) or refs[0] if len(refs) == 1 else f"{len(refs):,} tasks"
 
 
@@ -305,6 +335,7 @@ def _make_sort_key(task: Task, sort: str) -> Any:
 
 def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     run = task.run
+    written = run.records.written if run else None
     return TaskRow(
         id=task.id,
         name=task.name or task.id,
@@ -312,7 +343,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         mode=task.mode,
         priority=str(task.priority),
         progress=run.progress if run else None,
-        records=format_number(run.records.written) if run else "-",
+        records=format_number(task.sites.delivered_records if task.sites else written),
         rate=f"{format_number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
         eta=format_duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
@@ -320,6 +351,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
             filter(
                 None,
                 (
+                    format_summary(task.sites) if task.sites else "",
                     format_change_lag(task),
                     _format_dead_letters(task.dead_letters),
                     _format_task_remark(task) or task.reason or (run.error if run else None),
@@ -380,6 +412,8 @@ def format_change_lag(task: Task) -> str:
 
 
 def _classify_task_trouble(task: Task) -> str:
+    if task.sites is not None:
+        return next((status for status in task.sites.statuses if status in PROBLEM_RULES), "")
     if _is_task_failing(task):
         return "failed"
     if (task.reason or "").startswith(NO_NODE):
@@ -434,6 +468,37 @@ def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
         )
         for shard in ranked
     ]
+
+
+def list_shown_sites(snapshot: Snapshot, ui: UiState) -> list[Site]:
+    """Return the sites on the screen. In the list of all sites, the filter matches names, statuses and labels."""
+    words = ui.filter.lower().split() if ui.screen == "sites" else []
+    return [
+        site
+        for site in snapshot.sites
+        if all(word in f"{site.name} {site.status} {_format_labels(site)}".lower() for word in words)
+        and ui.tenant in (None, site.tenant)
+    ]
+
+
+def _format_labels(site: Site) -> str:
+    return " ".join(f"{key}={value}" for key, value in site.labels.items())
+
+
+def build_site_row(site: Site, as_of: str) -> SiteRow:
+    """`as_of`: the time by the clock of the mesh."""
+    silence = datetime.fromisoformat(as_of) - datetime.fromisoformat(site.last_seen or as_of)
+    return SiteRow(
+        name=site.name,
+        status=site.status,
+        last_seen=format_duration(max(0, silence.total_seconds())) if site.last_seen else "never",
+        tasks=describe_task_state(site.tasks[0]) if len(site.tasks) == 1 else str(len(site.tasks)),
+        backlog=format_number(site.backlog_records),
+        data_age="-" if site.data_age is None else format_duration(site.data_age),
+        buffer=f"{site.buffer_bytes / site.buffer_limit:.0%}" if site.buffer_limit else "-",
+        dead_letters=format_number(sum(task.dead_letters for task in site.tasks)),
+        note=site.problems[0].text if site.problems else _format_labels(site),
+    )
 
 
 def format_counts(items: Iterable[str]) -> str:

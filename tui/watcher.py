@@ -14,7 +14,8 @@ from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
-from tui.pages import MESH_PAGES, TASK_PAGES
+from collect_node.site_status import sort_sites
+from tui.pages import MESH_PAGES, SITE_PAGES, TASK_PAGES
 from tui.view import HISTORY_LENGTH, STATE_ORDER, Snapshot, TextPage, UiState, describe_tasks
 
 PAGE_SIZE = 1000
@@ -87,28 +88,33 @@ class MeshWatcher:
         """Fetch the fields of the snapshot that are on the screen."""
         if ui.page is not None:
             return {"page": ui.page, "lines": tuple(await self._fetch_page_lines(ui.page))}
+        if ui.screen == "sites":
+            return {"task": None, "sites": tuple(sort_sites(await self.client.list_sites()))}
         if ui.screen == "task":
+            if (task := await self.client.get_task(ui.ref)).sites is not None:
+                sites = sort_sites(await self.client.list_sites(task=task.id)) if task.sites.count else []
+                return {"task": task, "sites": tuple(sites), "streams": (), "shards": ()}
             return {
-                "task": await self.client.get_task(ui.ref),
+                "task": task,
                 "streams": tuple(await self.client.get_streams(ui.ref)),
                 "shards": tuple(await self.client.preview_shards(ui.ref)),
             }
         tasks, unsorted = await self._fetch_tasks(ui, cluster, rows)
-        return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None}
+        return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None, "sites": ()}
 
     async def _fetch_page_lines(self, page: TextPage) -> list[str]:
-        fetch = (TASK_PAGES | MESH_PAGES).get(page.name)
+        fetch = (TASK_PAGES | SITE_PAGES | MESH_PAGES).get(page.name)
         try:
             return await fetch(self.client, page.ref) if fetch else []
         except ProblemError as error:
             return [str(error)]
 
-    async def control_tasks(self, action: str, *refs: str) -> str:
+    async def control_tasks(self, action: str, *refs: str, site: str | None = None) -> str:
         """Carry out a `ControlCommand`. Returns the message to show."""
         done, refused = [], []
         for ref in refs:
             try:
-                done.append(await self._control_task(action, ref))
+                done.append(await self._control_task(action, ref, site))
             except ProblemError as error:
                 refused.append(f"{describe_tasks(self.snapshot, [ref])}: {error}")
             except Unreachable as error:
@@ -118,10 +124,12 @@ class MeshWatcher:
             return (done or refused)[0]
         return "; ".join([f"{action}: {len(done):,} of {format_count(len(refs), 'task')}", *refused[:1]])
 
-    async def _control_task(self, action: str, ref: str) -> str:
+    async def _control_task(self, action: str, ref: str, site: str | None) -> str:
         key, _, text = action.partition("=")
         if not text:
-            task = await self.client.control_task(ref, action)
+            task = await self.client.control_task(ref, action, site=site)
+            if site:
+                return f"{task.name}: {action} requested at {site}"
             state = "deleted" if action == "delete" else task.state
             return "; ".join([f"{task.name or task.id}: {state}", *task.warnings])
         number_or_text = int(text) if text.isdecimal() else text

@@ -19,3 +19,10 @@ scrape_configs:
     scrape_interval: 60s
     authorization: *token
     static_configs: *nodes
+
+  - job_name: collect-sites # eleven series for each site; remove this job if you have no sites
+    scheme: https
+    metrics_path: /metrics/sites
+    scrape_interval: 60s
+    authorization: *token
+    static_configs: *nodes

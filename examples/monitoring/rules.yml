@@ -67,3 +67,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The tenant {{ $labels.tenant }} has used over 90 % of a quota. Run `collect tenant list`."
+
+      - alert: SitesOffline
+        expr: count by (tenant) (max by (tenant, site) (collect_site_online) == 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} sites are offline. Run `collect sites list --state offline`."
+
+      - alert: SiteBufferNearlyFull
+        expr: max by (site) (collect_site_buffer_used_bytes) > 0.8 * max by (site) (collect_site_buffer_limit_bytes)
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The buffer of {{ $labels.site }} is over 80 % full. Run `collect sites show {{ $labels.site }}`."
+
+      - alert: SitesFail
+        expr: count by (tenant) (max by (tenant, site) (collect_site_errors) > 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} sites fail to collect or to deliver. Run `collect sites list --problems`."

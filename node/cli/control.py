@@ -92,6 +92,9 @@ def pause_tasks(
 ) -> int:
     """Pause tasks. When you resume them, they continue where they stopped.
 
+    A task with `sites` is paused at all sites, or with --site at one. A site that is offline pauses when it is next
+    connected.
+
     For example:
 
         collect task pause weather
@@ -158,7 +161,7 @@ def run_tasks(
             records stay missing, and a sink without a key may get records twice.
         wait: Follow the new run until it ends. It begins after a run that is in progress, or when a paused task is
             resumed. The exit code is 0 if it succeeded, 3 if it has dead letters or only some streams failed, and 1 if
-            it failed, was cancelled, or the time is up.
+            it failed, was cancelled, or the time is up. A task with `sites` has no run to wait for.
         timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
     """
     if full_refresh and accept_sink:

@@ -89,7 +89,7 @@ def add_site(
             f"run this command at the site {name}; the token works once, until {invitation.expires_at}",
             f"the site dials {', '.join(invitation.urls)}, and needs no open port",
             _describe_assignments(invitation.site),
-            "list the connections that its tasks may use as upstream.connections in the site's node.toml",
+            "add --allow-connection NAME for each connection of the site that its tasks may read",
         )
         print("\n".join(map(sanitize_text, notes)), file=sys.stderr)
     for warning in invitation.warnings:

@@ -94,8 +94,10 @@ def test_actions_are_confirmed(key: str, row: int, action: str) -> None:
 
 def test_keys_act_on_all_marks() -> None:
     marked = type_keys(UiState(), " ", "j", " ")
-    assert type_keys(marked, "c").unconfirmed == ("cancel", ("local-planes", "local-weather"))
-    assert type_keys(marked, "k", "w", "d").unconfirmed == ("delete", ("local-flights",)), "the marks are hidden"
+    assert type_keys(marked, "c").unconfirmed == ControlCommand("cancel", ("local-planes", "local-weather"))
+    assert type_keys(marked, "k", "w", "d").unconfirmed == ControlCommand("delete", ("local-flights",)), (
+        "the marks are hidden"
+    )
     assert type_keys(marked, " ").marks == {"local-weather"}
     assert not type_keys(marked, "esc").marks
     assert len(type_keys(UiState(), "*").marks) == 3
@@ -106,7 +108,7 @@ def test_keys_act_on_all_marks() -> None:
     [("+", "priority=6"), ("-", "priority=4"), ("t5/s\r", "rate=5/s"), (":priority 9\r", "priority=9")],
 )
 def test_priority_and_rate_keys_ask_for_confirmation(typed: str, action: str) -> None:
-    assert type_keys(UiState(), *parse_keys(typed.encode())).unconfirmed == (action, ("local-weather",))
+    assert type_keys(UiState(), *parse_keys(typed.encode())).unconfirmed == ControlCommand(action, ("local-weather",))
     assert type_keys(UiState(readonly=True), *parse_keys(typed.encode())).unconfirmed is None
 
 

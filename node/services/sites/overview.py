@@ -1,5 +1,6 @@
 """Tells the other services about the sites: for tasks, the overview, alerts and metrics."""
 
+import contextlib
 import math
 from collections import Counter
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.sites import Site
 from node.calls import CountSites, ListSiteProblems, ListSites, handles
 from node.clock import read_boottime
+from node.problems import Refused
 from node.service import Metric, ServiceHost
 from node.services.sites.catalog import TaskCatalog
 from node.services.sites.problems import group_task_problems
@@ -26,9 +28,13 @@ class SiteOverview:
         self._records = host.get_shared_records(SiteRecords)
         self._sites, self._valid_until = list[Site](), -math.inf
 
+    async def _refresh(self) -> None:
+        with contextlib.suppress(Refused):  # a full disk must not stop alerts, metrics and lists of tasks
+            await self._views.refresh()
+
     async def _fetch_sites(self, tenant: str | None) -> list[Site]:
         if read_boottime() >= self._valid_until:
-            await self._views.refresh()
+            await self._refresh()
             began = read_boottime()
             self._sites = self._views.describe_sites()
             self._valid_until = began + min(MAX_REUSE, REUSE_FACTOR * (read_boottime() - began))
@@ -41,7 +47,7 @@ class SiteOverview:
             return []
         if call.tasks is None:
             return await self._fetch_sites(call.tenant)
-        await self._views.refresh()
+        await self._refresh()
         return self._views.describe_sites(call.tenant, set(call.tasks))
 
     @handles

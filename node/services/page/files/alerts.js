@@ -20,7 +20,7 @@ export const renderAlertHeadline = (alert) => {
 const endSilence = ({ id }) => remove(`/v1/silences/${id}`);
 
 const startSilence = async (alert) => {
-  const tasksField = ['tasks', 'Tasks, such as shop-*. Leave it empty for all alerts.', ''];
+  const tasksField = ['tasks', 'Tasks or sites, such as shop-*. Leave it empty for all alerts.', ''];
   const fields = [['expires', 'For how long', '2h'], ...(alert ? [] : [tasksField]), ['reason', 'Why', '']];
   const given = await asked(alert ? 'Silence this alert' : 'Send no messages for a while', 'Silence it', fields);
   if (!given) return;
@@ -29,8 +29,8 @@ const startSilence = async (alert) => {
 };
 
 const renderExamples = ({ examples, count: total, rule }) => {
-  const renderExample = ({ name, text, task }) => h('li', null,
-    task ? h('a', { href: `#/tasks/${task}` }, name) : name, ' ',
+  const renderExample = ({ name, text, task, site }) => h('li', null,
+    site || task ? h('a', { href: site ? `#/sites/${site}` : `#/tasks/${task}` }, name) : name, ' ',
     prose(rule === 'failed' ? formatError(text) : text),
     rule === 'anomaly' && normalButton(task));
   const more = total > examples.length && h('li', null, `and ${number(total - examples.length)} more`);

@@ -21,6 +21,7 @@ const VIEWS = {
   mesh: ['./nodes.js', 'nodes'],
   new: ['./new.js', 'newTask'],
   settings: ['./settings.js', 'settings'],
+  sites: ['./sites.js', 'sites'],
   tasks: ['./tasks.js', 'tasks'],
 };
 const TASK_VIEW = ['./task.js', 'task'];

@@ -17,6 +17,7 @@ const PATHS = {
   overview: 'M4 4h6v8H4zM14 4h6v4h-6zM14 12h6v8h-6zM4 16h6v4H4z',
   plus: 'M12 5v14M5 12h14',
   search: 'M11 4a7 7 0 1 0 0 14 7 7 0 0 0 0-14M16 16l5 5',
+  sites: 'M12 21s7-6 7-11a7 7 0 0 0-14 0c0 5 7 11 7 11M12 8a2 2 0 1 0 0 4 2 2 0 0 0 0-4',
   settings: 'M4 7h9m4 0h3M13 4v6h4V4zM4 17h3m4 0h9M7 14v6h4v-6z',
   'sign-out': 'M10 4H5v16h5M10 12h10m-4-4 4 4-4 4',
   tasks: 'M4 8h15m-4-4 4 4-4 4M20 16H5m4-4-4 4 4 4',

@@ -13,6 +13,7 @@ const LINKS = [
   { page: 'connections', title: 'Connections', symbol: 'connections' },
   { page: 'dead-letters', title: 'Dead letters', symbol: 'letters' },
   { page: 'mesh', title: 'Mesh', symbol: 'mesh', apart: true },
+  { page: 'sites', title: 'Sites', symbol: 'sites', needsSites: true },
   { page: 'alerts', title: 'Alerts', symbol: 'alerts' },
   { page: 'settings', title: 'Settings', symbol: 'settings', hiddenFromTenants: true },
   { href: '/docs', title: 'API', symbol: 'api' },
@@ -34,7 +35,7 @@ const renderHealth = (mesh) => {
 /** Build the navigation with the link to `page` marked. `mesh` is the last overview, or null if nobody is signed in. */
 export const renderNavigation = (page, mesh) => {
   if (!mesh) return [renderBrand()];
-  const links = LINKS.filter((link) => !(link.hiddenFromTenants && mesh.tenant));
+  const links = LINKS.filter((link) => !(link.hiddenFromTenants && mesh.tenant) && (!link.needsSites || mesh.sites));
   return [
     renderBrand(mesh.tenant),
     renderHealth(mesh),

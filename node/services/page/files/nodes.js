@@ -6,6 +6,7 @@ import { h, svg } from './dom.js';
 import { formatShare, renderFailover } from './failover.js';
 import { hasRole } from './role.js';
 import { bar, bytes, capitalize, card, count, facts, lasting, number, pageTitle, prose, state } from './show.js';
+import { renderAddButton } from './sites.js';
 import { judgeNodes } from './verdict.js';
 
 const COLORS = 6;
@@ -105,6 +106,7 @@ export const nodes = async ({ mesh, query }) => {
   const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find((node) => node.state === 'dead') ?? all[0];
   return [
     pageTitle('Mesh', 'The nodes share all work. If one dies, the others take over its tasks.',
+      !mesh.sites && renderAddButton(),
       !mesh.tenant && button('Add a node', explainJoining, { role: 'admin' })),
     renderConcerns(judgeNodes(mesh).concerns),
     regions.map((region) => renderRegion(region, all.filter((node) => node.region === region), placements, mesh)),

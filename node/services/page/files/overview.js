@@ -73,7 +73,7 @@ const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const links = renderTaskLinks(tasks, total - examples.length + tasks.length);
   const ofAllTasks = rule === 'dead_letters' && '#/dead-letters';
   const address = tasks.length === 1 ? `#/tasks/${tasks[0][0]}${RULE_TABS[rule] ?? ''}` : ofAllTasks;
-  return renderProblemRow(id, state(tone, RULE_LABELS[rule] ?? rule),
+  return renderProblemRow(id, state(tone, rule.startsWith('site_') ? 'at sites' : RULE_LABELS[rule] ?? rule),
     [h('p', null, links), h('p.quiet', null, prose(formatError(text)))],
     address && h('a.button', { href: address }, 'Review'));
 };

@@ -9,6 +9,23 @@ const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
 const INTERVAL_UNITS = { s: 's', m: 'min', h: 'h', d: 'd', w: 'weeks' };
 const GOOD_RUNS = ['succeeded', 'partial'];
 
+/** The statuses of a site, in the order in which they need attention, and their colours in style.css. */
+export const SITE_TONES = {
+  offline: 'warning',
+  'buffer full': 'failed',
+  blocked: 'failed',
+  refused: 'failed',
+  failing: 'failed',
+  'not delivering': 'warning',
+  'buffer nearly full': 'warning',
+  'dead letters': 'warning',
+  warning: 'warning',
+  invited: 'idle',
+  paused: 'paused',
+  online: 'good',
+  revoked: 'idle',
+};
+
 const renderNote = (...content) => h('div.note', null, content);
 
 /** Show the name of a task as a link to it. */
@@ -82,8 +99,17 @@ const findReason = (task) => {
   return task.reason?.startsWith('last run ') ? task.last_error : task.reason;
 };
 
+const renderSiteStatus = ({ state: taskState, sites }) => [
+  h('div.badges', null,
+    taskState !== 'scheduled' && state(taskState),
+    !sites.count && state('warning', 'no site matches'),
+    Object.entries(sites.statuses).filter(([status]) => status !== taskState).map(([status, total]) =>
+      state(SITE_TONES[status], `${count(total, 'site')}: ${status}`))),
+];
+
 /** Show the state of a task, and all that is wrong with it. `differing`: the ids of tasks that differ from a source. */
 export const renderStatus = (task, differing) => {
+  if (task.sites) return renderSiteStatus(task);
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = [...(task.run?.warnings ?? []), ...Object.keys(task.run?.records.changed_values ?? {})];
   const reason = findReason(task) ?? warnings.join('; ');
@@ -102,6 +128,8 @@ export const renderStatus = (task, differing) => {
 
 /** Show how old the copy is. */
 export const renderFreshness = (task) => {
+  const age = task.sites?.data_age ?? null;
+  if (age !== null) return [h('div', null, when(Date.now() - age * 1000)), renderNote('oldest site')];
   const lag = task.changes?.lag_s ?? null;
   if (lag !== null) return [h('div', null, lag < 1 ? 'Live' : `${duration(lag)} behind`), renderNote('replication')];
   const lastGood = task.recent_runs.findLast((run) => GOOD_RUNS.includes(run.state));
@@ -124,6 +152,7 @@ const renderRunNote = ({ state: taskState, run, recent_runs: runs }) => {
 
 /** Show a mark for each of the last runs, the newest on the right. */
 export const renderRunStrip = (task) => {
+  if (task.sites) return [count(task.sites.count, 'site'), renderNote(count(task.sites.delivered_records, 'row'))];
   const ended = task.recent_runs.map((run) => h('i', { 'data-state': run.state, title: describeRun(run) }));
   const running = task.state === 'running' ? [h('i', { 'data-state': 'running', title: 'running now' })] : [];
   const marks = [...ended, ...running].slice(-STRIP_LENGTH);

@@ -7,6 +7,7 @@ import { h } from './dom.js';
 import { readDefinition } from './form.js';
 import { hasRole } from './role.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
+import { renderTaskSites } from './sites.js';
 import { renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
 import { renderEditor } from './task-edit.js';
@@ -36,15 +37,16 @@ export async function task({ ref, part, query, mesh, refresh }) {
   return tabs(renderHead(current, mesh), address, RENAMED_PARTS[part] ?? part, listParts(current), context);
 }
 
-function listParts({ dead_letters: letters }) {
+function listParts({ dead_letters: letters, sites }) {
+  const common = [['log', 'Log', renderLog], ['definition', 'Definition', renderDefinition]];
+  if (sites) return [['', 'Sites', renderTaskSites], ...common];
   return [
     ['', 'Summary', renderSummary],
     ['streams', 'Streams', renderStreams],
     ['runs', 'Runs', renderRuns],
     ['compare', 'Compare', renderComparison],
     ['dead-letters', ['Dead letters', letters > 0 && h('span.tab-count', null, number(letters))], renderTaskLetters],
-    ['log', 'Log', renderLog],
-    ['definition', 'Definition', renderDefinition],
+    ...common,
   ];
 }
 
@@ -58,15 +60,16 @@ function renderHead(current, mesh) {
       h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
       h('div.actions', null, hasRole('operator') && renderButtons(current))),
     facts([
-      ['Source', renderEndpoint(current.source, current.spec.source)],
+      ['Source', renderEndpoint(current.source, current.spec.source, current.sites)],
       ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
       ['Schedule', schedule],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));
 }
 
-function renderEndpoint({ system, place, objects }, { connection }) {
-  const where = connection ? h('a', { href: `#/connections/${connection}` }, connection) : place;
+function renderEndpoint({ system, place, objects }, { connection }, isAtSites = false) {
+  const link = connection && !isAtSites && h('a', { href: `#/connections/${connection}` }, connection);
+  const where = link || connection || place;
   return h('div', null, `${system} `, h('span.place', null, where, objects && ` › ${objects}`));
 }
 
@@ -79,11 +82,12 @@ function renderButtons(current) {
     return [canRetry && act('retry', 'Retry', 'primary'), act('run', 'Run again'), edit];
   }
   const isWaiting = current.state === 'scheduled';
-  const hasFailed = isWaiting && current.last_run === 'failed';
+  const hasFailed = isWaiting && (current.last_run === 'failed' || current.sites?.statuses.failing > 0);
   return [
     hasFailed && act('retry', 'Retry', 'primary'),
     isWaiting && act('run', 'Run now', hasFailed ? '' : 'primary'),
     current.state === 'paused' ? act('resume', 'Resume', 'primary') : act('pause', 'Pause'),
+    isWaiting && current.sites?.statuses.paused > 0 && act('resume', 'Resume all'),
     edit,
     button('Slow down', () => slowDown([current])),
     act('cancel', 'Cancel', 'danger'),

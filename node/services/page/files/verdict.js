@@ -4,11 +4,18 @@ import { capitalize, count } from './show.js';
 
 /** The checks of the data, the most serious first. `rules` are those of the API's problems; the last takes the rest. */
 const CHECKS = [
-  { id: 'failing', title: 'Failing', rules: ['failed'], tone: 'failed', one: 'is failing', many: 'are failing' },
+  {
+    id: 'failing',
+    title: 'Failing',
+    rules: ['failed', 'site_failed'],
+    tone: 'failed',
+    one: 'is failing',
+    many: 'are failing',
+  },
   {
     id: 'stopped',
     title: 'Stopped',
-    rules: ['stopped', 'quarantined', 'blocked', 'stalled'],
+    rules: ['stopped', 'quarantined', 'blocked', 'stalled', 'site_buffer', 'site_delivery'],
     tone: 'failed',
     one: 'has stopped, or has stopped streams',
     many: 'have stopped, or have stopped streams',
@@ -24,7 +31,7 @@ const CHECKS = [
   {
     id: 'late',
     title: 'Late or lagging',
-    rules: ['late', 'change_lag', 'replication_slot'],
+    rules: ['late', 'change_lag', 'replication_slot', 'site_offline'],
     tone: 'warning',
     one: 'is behind',
     many: 'are behind',
@@ -32,7 +39,7 @@ const CHECKS = [
   {
     id: 'letters',
     title: 'Dead letters',
-    rules: ['dead_letters'],
+    rules: ['dead_letters', 'site_dead_letters'],
     tone: 'warning',
     one: 'has dead letters',
     many: 'have dead letters',
@@ -41,8 +48,9 @@ const CHECKS = [
 ];
 
 const findCheck = ({ rule, severity }) => {
-  const isMinorDiff = rule === 'diff' && severity !== 'critical'; // it was repaired, or could not be compared
-  return (!isMinorDiff && CHECKS.find(({ rules }) => rules.includes(rule))) || CHECKS.at(-1);
+  // A difference was repaired or could not be compared, a buffer has room left, or a delivery is tried again.
+  const isMinor = ['diff', 'site_buffer', 'site_delivery'].includes(rule) && severity !== 'critical';
+  return (!isMinor && CHECKS.find(({ rules }) => rules.includes(rule))) || CHECKS.at(-1);
 };
 
 /** Each node reports its own tasks. Join the reports that have the same cause. */

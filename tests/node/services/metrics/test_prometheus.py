@@ -14,10 +14,12 @@ import pytest
 import yaml
 
 from collect_node import AsyncClient
+from collect_node.schema.sites import SiteReport
 from node.execution.plugin_calls import TenantCache
 from node.services.metrics import MAX_LABEL_VALUES
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.sites.caller import join_site
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
 from tests.ports import reserve_ports
 from tests.servers import ROOT, find_program, run_server
@@ -42,6 +44,9 @@ FAULTS = {
     "RecordsSetAside": ("collect_records_dead_total", "0+1", "0+20"),
     "BacklogStands": ('collect_tasks{state="pending"}', "0+0", "5+0"),
     "QuotaNearlyUsed": ("collect_quota_used_ratio", "0.5+0", "0.95+0"),
+    "SitesOffline": ("collect_site_online", "1+0", "0+0"),
+    "SiteBufferNearlyFull": ("collect_site_buffer_used_bytes", "10+0", "90+0"),
+    "SitesFail": ("collect_site_errors", "0+0", "1+0"),
 }
 """Rule -> a series, its sound values and its faulty values, each as start + step."""
 
@@ -51,6 +56,7 @@ def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
     def case(fault: str) -> dict[str, Any]:
         series = {name: bad if rule == fault else good for rule, (name, good, bad) in FAULTS.items()}
         series["collect_records_read_total"] = "0+1000"
+        series["collect_site_buffer_limit_bytes"] = "100+0"
         firing = {"labels": f'{{alertname="{fault}"}}', "value": 1}
         query = 'count by (alertname) (ALERTS{alertstate="firing"})'
         return {
@@ -81,6 +87,7 @@ async def populate_node(node: RunningNode) -> str:
         for number in range(MAX_LABEL_VALUES + 2):
             task = await client.submit_task({**SMALL_TASK, "tenant": f"tenant-{number}"})
         await wait_for_task(client, task.id)
+        await (await join_site(client, "shop")).sync(SiteReport(buffer_limit=100))
         return (await client.create_access_token("prometheus", role="viewer")).token
 
 
