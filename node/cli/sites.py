@@ -107,11 +107,11 @@ def list_sites(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
-    """List the sites, those with problems first.
+    """List the sites, those with problems first. `collect sites` does the same.
 
     For each site, it shows when it was last seen, its backlog, and the age of its data. For example:
 
-        collect sites
+        collect sites list
         collect sites list --label kind=shop --problems
         collect sites list --state offline -o json
 
