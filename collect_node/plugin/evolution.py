@@ -270,6 +270,9 @@ class SchemaEvolution:
         converted, misfits = self._convert_values(column, own, values)
         while misfits and (own is None or self._context.legacy):
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
+            if self._context.site and self._has_destination and types.widen_type(wider, column.type) != wider:
+                # Other sites may declare the present type, and must still fit.
+                wider = types.DECIMAL if wider == types.FLOAT64 else column.type
             if column == (column := self._widen_column(column, column, wider)):
                 break
             converted, misfits = self._convert_values(column, own, values)
