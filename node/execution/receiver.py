@@ -4,6 +4,7 @@ The receiver keeps no state. The identity in the sink names the site's newest ru
 `Head`. A sink that is not `verifiable` can only be asked about the run that is being delivered.
 """
 
+import asyncio
 import contextlib
 import hashlib
 
@@ -29,12 +30,18 @@ from node.execution.records import to_json_batch
 from node.execution.sinks import ShardSink
 from node.remote import deliveries as wire
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key
+from node.remote.spool import Spool
 from node.remote.streams import FrameReader, SessionEnd
-from plugins.encoding.batches import decode_batch
+from plugins.encoding.batches import decode_site_batch
+from plugins.registry import format_plugin_error
 from state.facts import StreamPlan
 
-MAX_UNCOMMITTED_BYTES = 256 << 20
-"""What a site may write without a commit, unless the sink can `flush`."""
+MAX_UNCOMMITTED_WEIGHT = 512 << 20
+"""The bytes of memory that the records of one commit may take, unless the sink can `flush`."""
+_DATA_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+"""What a sink raises for data that no source gives. Another attempt would fail in the same way."""
+_FIELD_WEIGHT = 200
+"""The bytes of memory that a field of a schema takes."""
 _SHARD = "0"
 
 
@@ -74,7 +81,7 @@ class DeliveryReceiver:
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
         assert plugins.process_host.ask is not None
-        reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES)
+        reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
         self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
         self._task_plugins, self._rules = plugins, SiteRules(plugins.spec, plugins.registry)
         self._run: _ReceivedRun | None = None
@@ -85,8 +92,12 @@ class DeliveryReceiver:
             with contextlib.suppress(_SessionEnded):
                 while not isinstance(message := await self._session.receive(), wire.End | None):
                     await self._handle_message(message)
+                    await asyncio.sleep(0)  # other sites share the event loop
         except PositionMoved:
             raise Retryable("another delivery of the site has written to the sink meanwhile", code="conflict") from None
+        except _DATA_ERRORS as error:
+            reason = f"it cannot take what the site has sent ({format_plugin_error(error)})"
+            raise Permanent(reason, code="malformed") from None
         finally:
             await self._close_run()
             await self._session.flush()
@@ -95,12 +106,12 @@ class DeliveryReceiver:
         if isinstance(message, wire.Begin):
             await self._close_run()
             self._rules.check_run(message.run)
-            self._run = _ReceivedRun(self._task_plugins, message, self._session)
+            self._run = _ReceivedRun(self._task_plugins, message, self._session, self._rules)
             await self._run.check_head()
         elif self._run is None:
             raise Permanent("a delivery must begin with its run", code="malformed")
         elif isinstance(message, wire.Write):
-            await self._run.write_batch(message, self._rules)
+            await self._run.write_batch(message)
         elif isinstance(message, wire.Commit):
             await self._run.commit(message)
         else:
@@ -116,9 +127,11 @@ class DeliveryReceiver:
 class _ReceivedRun:
     """The part of one run that arrives in one session."""
 
-    def __init__(self, plugins: JobPlugins, begin: wire.Begin, session: SessionEnd[wire.SiteMessage]) -> None:
+    def __init__(
+        self, plugins: JobPlugins, begin: wire.Begin, session: SessionEnd[wire.SiteMessage], rules: SiteRules
+    ) -> None:
         job, run = plugins.job, begin.run
-        self._begin, self._run, self._session = begin, run, session
+        self._begin, self._run, self._session, self._rules = begin, run, session, rules
         stream = StreamPlan(run.stream, label=run.label) if run.stream else None
         key = replace(job.key, task=make_site_task_id(job.key.task, job.site), run=_format_run(run.number))
         self._plugins = plugins.derive_plugins(
@@ -140,7 +153,9 @@ class _ReceivedRun:
         self._identity: SiteIdentity | None = None
         """To be stored before the run is opened."""
         self._is_open = self._is_closed_for_commits = False
-        self._records = self._bytes = 0
+        self._records = self._weight = 0
+        self._spool: Spool | None = None
+        """Set once the sink holds as much of a transaction as it can without a `flush`."""
 
     # ---- the head
 
@@ -167,7 +182,9 @@ class _ReceivedRun:
         starts_over = begin.starts_generation and run.generation > newest[0]
         continues = head.id == begin.after and published[1] >= begin.published
         if this < newest or not (continues or starts_over or begin.accepts):
-            self._end_with_mismatch(head, is_published=published >= (head.generation, head.run), newest=newest)
+            is_published = published >= (head.generation, head.run)
+            self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
+            raise _SessionEnded
         self._head = head
         hides_commits = plugin.stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
@@ -217,26 +234,45 @@ class _ReceivedRun:
                 raise PositionMoved(None)
         return self._sink
 
-    async def write_batch(self, write: wire.Write, rules: SiteRules) -> None:
-        batch = decode_batch(write.batch, write.number, max_bytes=wire.MAX_BATCH_BYTES)
-        rules.check_batch(self._run, batch)
+    async def write_batch(self, write: wire.Write) -> None:
+        if self._spool is not None:
+            self._spool.append_write(write)
+        elif await self._write_to_sink(write):
+            self._spool = Spool()
+
+    async def _write_to_sink(self, write: wire.Write) -> bool:
+        """Returns whether the sink must be flushed before it takes more."""
+        batch, weight = decode_site_batch(write.batch, write.number)
+        self._rules.check_batch(self._run, batch)
+        self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
+        continues = batch.change is not None and batch.change.continues
         batch, sink = add_site(batch, self._plugins.job.site), await self._open_sink()
         if not sink.plugin.typed:
             batch = to_json_batch(batch, self._plugins.count_changed_values)
         self._records += await sink.write(batch, self._letters)
-        self._bytes += batch.bytes
-        continues = batch.change is not None and batch.change.continues
         if continues and self._run.mode == "upsert" and type(sink.plugin).flush is not Sink.flush:
-            if sink.plugin.needs_commit:
-                while refused := await sink.commit(None):
-                    self._records -= refused
-                self._bytes = 0
-        elif self._bytes > MAX_UNCOMMITTED_BYTES:
-            raise Permanent(f"a commit may have at most {MAX_UNCOMMITTED_BYTES:,} bytes", code="malformed")
+            return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
+        if self._weight > MAX_UNCOMMITTED_WEIGHT:
+            remedy = "lower limits.batch_bytes, and run the task with --full-refresh for this site"
+            raise Permanent(f"a commit needs more than {MAX_UNCOMMITTED_WEIGHT:,} bytes; {remedy}", code="malformed")
+        return False
+
+    async def _write_spool(self, spool: Spool, sink: ShardSink) -> None:
+        is_full, self._spool = True, None
+        with contextlib.closing(spool):
+            for write in spool.iter_writes():
+                if is_full:
+                    while refused := await sink.commit(None):
+                        self._records -= refused
+                    self._weight = 0
+                is_full = await self._write_to_sink(write)
+                await asyncio.sleep(0)
 
     async def commit(self, commit: wire.Commit) -> None:
         sink, run, before = await self._open_sink(), self._run, self._head
-        if commit.may_wait and not sink.plugin.needs_commit:
+        if self._spool is not None:
+            await self._write_spool(self._spool, sink)
+        elif commit.may_wait and not sink.plugin.needs_commit and self._weight < MAX_UNCOMMITTED_WEIGHT // 4:
             return
         earlier = before.records if (before.generation, before.run) == (run.generation, run.number) else 0
         head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
@@ -247,7 +283,7 @@ class _ReceivedRun:
                 break
             self._records -= refused
         self._session.send(wire.Committed(head.id, head.sequence, len(self._letters.uncommitted)))
-        self._head, self._records, self._bytes, self._letters.uncommitted = head, 0, 0, []
+        self._head, self._records, self._weight, self._letters.uncommitted = head, 0, 0, []
         self._report_notices()
         await self._session.flush()
 
@@ -268,7 +304,7 @@ class _ReceivedRun:
 
     async def publish(self, publish: wire.Publish) -> None:
         assert self._sink is not None
-        if self._sink.plugin.verifiable and self._head.run != self._run.number:
+        if self._sink.plugin.verifiable and not 0 < self._head.run == self._run.number:
             raise Permanent("a run must have a commit before it is published", code="malformed")
         await self.close()
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
@@ -277,6 +313,8 @@ class _ReceivedRun:
         self._session.send(wire.Published(publish.id, bool(self._head.records)))
 
     async def close(self) -> None:
+        if self._spool is not None:
+            self._spool.close()
         sink, self._sink = self._sink, None
         if sink is not None:
             with contextlib.suppress(Exception):  # nothing that is committed depends on it

@@ -8,6 +8,7 @@
     buffer_sink    at a site: the sink of an assigned task, which commits into the buffer
     buffer_calls   its calls to the node, which keeps the buffer
     site_rules     adds `_site` to a batch, and refuses what a site may not send
+    spool          keeps the rest of a large transaction until its commit has arrived
     traits         what a site is told about a sink
 
 `node.services.sessions` carries the sessions, and `node.services.upstream` keeps and forwards the buffer.

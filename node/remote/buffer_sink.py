@@ -25,7 +25,7 @@ from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, Job, hash_position
 from node.problems import PROBLEM_TYPE_PREFIX, Refused
 from node.remote import buffer_calls as calls
-from node.remote.deliveries import MAX_BATCH_BYTES, SiteRun, Write
+from node.remote.deliveries import SiteRun, Write
 from node.remote.streams import encode_frame
 from plugins.encoding.encoded import EncodedBatch
 
@@ -34,8 +34,6 @@ CHUNK_BYTES = 1 << 20
 COMMIT_WEIGHT = 32 << 20
 """The sink asks for a commit at about this many bytes in the memory of the receiver."""
 _COMMITS_IN_BUFFER = 16
-_RECORD_WEIGHT = 8
-"""How much more memory records take as Python objects than as MessagePack."""
 _RETRY_DELAY, _PATIENCE = 2.0, 10 * 365 * 86_400.0
 """Seconds. A shard waits for its buffer however long that takes."""
 
@@ -105,12 +103,11 @@ class BufferSink(Sink[Any]):
         if not (batch.records or batch.change or announces):
             return
         is_first, step = not (self._frames or self._pending.weight), batch.change
-        for encoded in list(_encode_parts(batch)):
+        for encoded, weight in list(_encode_parts(batch)):
             self._number += 1
             self._frames += encode_frame(Write(self._number, encoded))
             has_content = batch.records or batch.schema.fields or (step and step.action)
-            weight = encoded.size * (1 if encoded.is_arrow else _RECORD_WEIGHT) * bool(has_content)
-            self._pending = replace(self._pending, weight=self._pending.weight + weight)
+            self._pending = replace(self._pending, weight=self._pending.weight + weight * bool(has_content))
         has_action = self._pending.has_action or bool(step and step.action)
         self._pending = replace(
             self._pending, records=self._pending.records + len(batch.records), has_action=has_action
@@ -169,17 +166,18 @@ class BufferSink(Sink[Any]):
             raise Retryable(str(refused), after=_RETRY_DELAY, give_up_after=_PATIENCE, code=code) from None
 
 
-def _encode_parts(batch: Batch) -> Iterator[EncodedBatch]:
-    """Encode a batch, in halves if it is too large. Raises RecordError."""
-    from plugins.encoding.batches import encode_batch
+def _encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
+    """Encode a batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
+    from plugins.encoding.batches import encode_batch, weigh_site_batch
 
     records, encoded = batch.records, encode_batch(batch)
-    if encoded.size <= MAX_BATCH_BYTES:
-        yield encoded
-    elif len(records) == 1:
-        reason = f"it has {encoded.size:,} bytes; a site can send at most {MAX_BATCH_BYTES:,}"
-        raise RecordError(records[0], reason, code="too-large")
-    else:
+    try:
+        yield encoded, weigh_site_batch(batch, encoded)
+    except ValueError as error:
+        if not records:
+            raise Permanent(f"a site cannot send the schema of a stream: {error}", code="too-large") from None
+        if len(records) == 1:
+            raise RecordError(records[0], f"a site cannot send it: {error}", code="too-large") from None
         for half in (slice(len(records) // 2), slice(len(records) // 2, None)):
             part = Columns(records.table[half]) if isinstance(records, Columns) else records[half]
             yield from _encode_parts(replace(batch, records=part))

@@ -19,9 +19,8 @@ from msgspec import Meta
 from node.core.protocol.jobs import DeadLetter
 from node.remote.session_calls import SessionOutput
 from plugins.encoding.encoded import EncodedBatch
+from plugins.encoding.limits import MAX_BATCH_BYTES
 
-MAX_BATCH_BYTES = 64 << 20
-"""The largest batch that a site may send, before compression."""
 MAX_FRAME_BYTES = MAX_BATCH_BYTES + (4 << 20)
 MAX_STATE_BYTES = 256 << 10
 """The largest `Commit.state`."""
@@ -126,12 +125,15 @@ class Mismatch(msgspec.Struct, tag=13, array_like=True):
     """The sink is not where the site expects it. Nothing more was stored.
 
     `is_published`: the run of `head` is. `generation`, `run`: the newest that have begun in the sink.
+    `after`, `sequence`: the commit after which that run has begun. The sink may have forgotten its position.
     """
 
     head: Head
     is_published: bool
     generation: int
     run: int
+    after: str = ""
+    sequence: int = 0
 
 
 class Refusal(msgspec.Struct, tag=14, array_like=True):

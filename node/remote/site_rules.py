@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Source, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
 from collect_node.plugin.context import SITE
+from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.remote.deliveries import SiteRun
 from node.spec import streams
@@ -14,7 +15,9 @@ from plugins.encoding.batches import append_constant
 from plugins.registry import PluginRegistry
 
 _SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
-_OWN_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE, SITE})
+_CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
+MAX_FIELDS, MAX_DEPTH = 20_000, 100
+"""The most fields of a batch, including those of nested types, and the most levels of a type."""
 
 
 def _is_site_field(name: str) -> bool:
@@ -29,6 +32,8 @@ def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
 def add_site(batch: Batch, site: str) -> Batch:
     """Return the batch with the site in each record, in its schema and in its key. The records are changed in place."""
     records, schema = batch.records, batch.schema
+    if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
+        records = list(records)
     if isinstance(records, Columns):
         table = records.table.select([name for name in records.table.column_names if not _is_site_field(name)])
         records = Columns(append_constant(table, SITE, site))
@@ -38,8 +43,9 @@ def add_site(batch: Batch, site: str) -> Batch:
             for name in given:
                 record.pop(name, None)
             record[SITE] = site
-            if batch.change is not None and PREVIOUS_KEY in record:
-                record[PREVIOUS_KEY] = {**record[PREVIOUS_KEY], SITE: site}
+            if batch.change is not None and (previous := record.get(PREVIOUS_KEY)) is not None:
+                own = {name: value for name, value in previous.items() if not _is_site_field(name)}
+                record[PREVIOUS_KEY] = {**own, SITE: site}
     fields = [field for field in schema.fields if not _is_site_field(field.name)]
     declared = (*fields, _SITE_FIELD) if fields else ()
     return replace(batch, records=records, schema=Schema(declared, add_site_to_key(schema.key)))
@@ -49,6 +55,27 @@ def _list_fields(records: Sequence[Record]) -> Iterable[str]:
     if isinstance(records, Columns):
         return list(records.table.column_names)
     return set[str]().union(*records)
+
+
+def _check_schema(schema: Schema) -> None:
+    """Refuse the types that no source declares. Sinks build statements from them."""
+    pending = [(field.type, 0) for field in schema.fields]
+    for declared, depth in pending:
+        pending += [(child.type, depth + 1) for child in declared.children]
+        if len(pending) > MAX_FIELDS or depth > MAX_DEPTH:
+            raise _build_refusal(f"more than {MAX_FIELDS:,} fields, or more than {MAX_DEPTH} levels of types")
+        children = {"list": 1, "map": 2, "struct": len(declared.children)}.get(declared.kind, 0)
+        is_known = declared.kind in NESTED_KINDS or _is_flat_kind(declared.kind)
+        is_bounded = max(abs(declared.precision or 0), abs(declared.scale), abs(declared.length or 0) >> 20) < 1 << 13
+        if not (is_known and is_bounded and children == len(declared.children)):
+            raise _build_refusal(f"the type {str(replace(declared, children=()))!r:.100}")
+
+
+def _is_flat_kind(kind: str) -> bool:
+    try:
+        return kind.isalnum() and len(kind) < 20 and parse_type(kind).kind == kind
+    except ValueError:
+        return False
 
 
 def _build_refusal(reason: str) -> Permanent:
@@ -78,6 +105,11 @@ class SiteRules:
             raise _build_refusal(f"the sink mode {run.mode!r}")
         if not run.stream and run.mode == "upsert" and tuple(table.get("key") or run.key) != run.key:
             raise _build_refusal(f"the key {', '.join(run.key)}")
+        rule = streams.merge_stream_rules(spec, run.stream)
+        if run.stream and run.mode == "upsert" and not run.changes:
+            mode = rule.mode if rule.mode in modes else table.get("mode") or run.mode
+            if mode != run.mode or tuple(rule.key or run.key) != run.key:
+                raise _build_refusal(f"an upsert with the key {', '.join(run.key)}")
 
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
         if batch.change is not None and not run.changes:
@@ -85,7 +117,13 @@ class SiteRules:
         if batch.records or batch.schema.fields or (batch.change and batch.change.action):
             if not (run.stream or self._label):
                 self._check_stream(batch.stream)
-            self._check_fields(run.stream or batch.stream, batch)
+            _check_schema(batch.schema)
+            names = {*_list_fields(batch.records), *batch.schema.index_fields()}
+            if len(names) > MAX_FIELDS:
+                raise _build_refusal(f"more than {MAX_FIELDS:,} fields")
+            names -= {SITE, *(_CHANGE_FIELDS if self._source.captures_changes or self._source.compares_runs else ())}
+            for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
+                self._check_fields(stream, names)
 
     def _check_stream(self, name: str) -> None:
         def list_patterns(option: str) -> list[str]:
@@ -98,13 +136,12 @@ class SiteRules:
         if not is_wanted or is_excluded or streams.merge_stream_rules(self._spec, name).skip:
             raise _build_refusal(f"the stream {name!r}")
 
-    def _check_fields(self, stream: str, batch: Batch) -> None:
+    def _check_fields(self, stream: str, names: set[str]) -> None:
         """Apply each `schema` transform that lists its fields again: the site may have left it out."""
         tables = [*self._spec.transform, *streams.merge_stream_rules(self._spec, stream).transform]
         for index, table in enumerate(tables):
             is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
             if is_policy and table.get("stream", "") in ("", stream):
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
-                names = {*_list_fields(batch.records), *batch.schema.index_fields()} - _OWN_FIELDS
                 if new := [name for name in names if not streams.may_have_field(name, table["fields"], later)]:
                     raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

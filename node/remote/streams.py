@@ -9,6 +9,7 @@ import msgspec
 from collect_node.plugin import Permanent
 from node.calls import Ask
 from node.remote.session_calls import ReadSession
+from plugins.encoding.limits import MAX_VALUES, count_packed_values
 
 M = TypeVar("M")
 InterruptibleWait = Callable[[Callable[[], Awaitable[bytes]]], Awaitable[bytes | None]]
@@ -21,11 +22,14 @@ def encode_frame(message: object) -> bytes:
 
 
 class FrameReader(Generic[M]):
-    """Splits a byte stream into messages of a type. `max_bytes`: the limit of one frame."""
+    """Splits a byte stream into messages of a type. `max_bytes`: the limit of one frame.
 
-    def __init__(self, message_type: Any, max_bytes: int) -> None:
+    `is_trusted`: a message may have any number of values.
+    """
+
+    def __init__(self, message_type: Any, max_bytes: int, *, is_trusted: bool = True) -> None:
         self._decode, self._max_bytes = msgspec.msgpack.Decoder(message_type).decode, max_bytes
-        self._pending = bytearray()
+        self._pending, self._is_trusted = bytearray(), is_trusted
 
     def feed(self, data: bytes) -> list[M]:
         """Return the messages that `data` completes. Raises Permanent (code "malformed")."""
@@ -36,8 +40,11 @@ class FrameReader(Generic[M]):
                 raise Permanent(f"a message has {length:,} bytes; the limit is {self._max_bytes:,}", code="malformed")
             if len(self._pending) < 4 + length:
                 break
+            frame = self._pending[4 : 4 + length]
             try:
-                messages.append(self._decode(self._pending[4 : 4 + length]))
+                if length > MAX_VALUES and not self._is_trusted:
+                    count_packed_values(frame)
+                messages.append(self._decode(frame))
             except (ValueError, RecursionError) as error:
                 raise Permanent(f"a message is malformed: {error}", code="malformed") from None
             del self._pending[: 4 + length]

@@ -134,6 +134,7 @@ class SessionService(Service):
     async def _run_job(self, name: str, session: _Session, job: Job) -> None:
         try:
             session.report = await self.host.run_in_worker(replace(job, key=replace(job.key, run=name)), MAX_DURATION)
+            session.input.clear()
             self._notify(session)
             self._notify(None)
             await self._wait_until(session, lambda: session.is_closed, IDLE_TIMEOUT)

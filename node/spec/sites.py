@@ -11,6 +11,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.streams import list_all_transforms
 from plugins.option_renames import has_renames, to_stored_spelling
 
 MAX_LABELS = 32
@@ -45,6 +46,12 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
             problems.add(f"/{key}", "cannot be used with 'sites'", remedy=remedy)
     if spec.on_partition == "pause":
         problems.add("/on_partition", "cannot be used with 'sites', which collect without a link", remedy="remove it")
+    policies = [table for table in list_all_transforms(spec) if table.get("plugin") == "schema"]
+    if any(table.get("new_fields") != "evolve" and not table.get("fields") for table in policies):
+        problems.hints.append(
+            "the transform schema has no `fields`, so each site applies it to the fields that it has found itself, "
+            "and a stolen site could add columns. List the fields, and the main mesh enforces them too"
+        )
 
 
 def check_site_sink(sink: type[Sink], table: PluginTable, pointer: str, problems: SpecProblems) -> None:

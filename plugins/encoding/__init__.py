@@ -2,6 +2,7 @@
 
     batches  the encoding; it imports pyarrow
     encoded  the result
+    limits   counts the values in what a site sends, before they are decoded
 
 May import the modules directly below `plugins`, and `plugins.mongodb.types`.
 """

@@ -4,10 +4,11 @@ Columns travel as an Arrow IPC stream, and lists of records as MessagePack with 
 lacks. Both are compressed with Zstandard. Positions, rejected records and drops are left out.
 """
 
+import contextlib
 import datetime as dt
 import struct
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -17,11 +18,20 @@ from msgspec.msgpack import Ext
 
 from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError
 from plugins.encoding.encoded import EncodedBatch
+from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, weigh_packed_records, weigh_table
 
 MAX_CELLS = 100_000_000
 """Rows times columns of a batch. Arrow needs no bytes for a column of nulls, so the size alone is no limit."""
 _CODEC = pa.Codec("zstd", 1)
-_EXPANDING_TYPES = ("dictionary<", "run_end_encoded<", "_view")
+_EXPANDING_TYPES = (
+    "dictionary",
+    "run_end",
+    "string_view",
+    "binary_view",
+    "list_view",
+    "large_list_view",
+    "dense_union",
+)
 """Arrow types in which a few bytes can stand for many large values."""
 _PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
 _DECIMAL, _DATETIME, _DATE, _TIME, _DURATION, _UUID, _JSON, _INTEGER, _TEXT, _BSON = range(10)
@@ -39,13 +49,50 @@ def encode_batch(batch: Batch) -> EncodedBatch:
 
 def decode_batch(encoded: EncodedBatch, number: int, *, max_bytes: int) -> Batch:
     """Return the batch with the positions `(number - 1, number]`. Raises Permanent (code "malformed")."""
-    if not 0 <= encoded.size <= max_bytes:
-        raise Permanent(f"a batch has {encoded.size:,} bytes; the limit is {max_bytes:,}", code="malformed")
+    with _refuse_malformed_batch():
+        return _read_batch(encoded, _decompress(encoded, max_bytes), number)
+
+
+def decode_site_batch(encoded: EncodedBatch, number: int) -> tuple[Batch, int]:
+    """Like `decode_batch`, within the limits for a site. Also returns about the bytes that it takes in memory."""
+    with _refuse_malformed_batch():
+        raw = _decompress(encoded, MAX_BATCH_BYTES)
+        weight = 0 if encoded.is_arrow else weigh_packed_records(raw.to_pybytes())
+        batch = _read_batch(encoded, raw, number)
+        if isinstance(batch.records, Columns):
+            weight = weigh_table(batch.records.table)
+            if batch.records.table.nbytes > 2 * encoded.size:
+                raise ValueError("its columns overlap")
+        return batch, weight
+
+
+def weigh_site_batch(batch: Batch, encoded: EncodedBatch) -> int:
+    """Estimate the memory that a batch takes at the receiver. Raises ValueError if it must be split."""
+    if encoded.size > MAX_BATCH_BYTES:
+        raise ValueError(f"it has {encoded.size:,} bytes, and the limit is {MAX_BATCH_BYTES:,}")
+    if encoded.is_arrow and isinstance(batch.records, Columns):
+        return weigh_table(_decode_dictionaries(batch.records.table))
+    if encoded.size > MAX_VALUES:
+        return weigh_packed_records(_decompress(encoded, MAX_BATCH_BYTES).to_pybytes())
+    return 8 * encoded.size
+
+
+@contextlib.contextmanager
+def _refuse_malformed_batch() -> Iterator[None]:
     try:
-        raw = _CODEC.decompress(encoded.data, encoded.size)
-        records = Columns(_read_table(raw)) if encoded.is_arrow else _read_records(raw)
-    except (pa.ArrowException, OSError, ValueError, TypeError, ArithmeticError, RecursionError, struct.error) as error:
+        yield
+    except Exception as error:  # noqa: BLE001 -- each decoder has classes of its own
         raise Permanent(f"a batch is malformed: {error}", code="malformed") from None
+
+
+def _decompress(encoded: EncodedBatch, max_bytes: int) -> pa.Buffer:
+    if not 0 <= encoded.size <= max_bytes:
+        raise ValueError(f"it has {encoded.size:,} bytes; the limit is {max_bytes:,}")
+    return _CODEC.decompress(encoded.data, encoded.size)
+
+
+def _read_batch(encoded: EncodedBatch, raw: pa.Buffer, number: int) -> Batch:
+    records = Columns(_read_table(raw)) if encoded.is_arrow else _read_records(raw)
     start = number if encoded.announces and not records else number - 1
     return Batch(encoded.stream, records, start, number, encoded.size, schema=encoded.schema, change=encoded.change)
 
@@ -67,7 +114,15 @@ def _decode_dictionaries(table: pa.Table) -> pa.Table:
 
 
 def _has_expanding_type(schema: pa.Schema) -> bool:
-    return any(word in str(field.type) for field in schema for word in _EXPANDING_TYPES)
+    def is_expanding(kind: pa.DataType) -> bool:
+        if isinstance(kind, pa.BaseExtensionType):
+            return is_expanding(kind.storage_type)
+        if kind.num_fields:
+            children = (kind.field(index).type for index in range(kind.num_fields))
+            return str(kind).startswith(_EXPANDING_TYPES) or any(map(is_expanding, children))
+        return str(kind).startswith(_EXPANDING_TYPES)
+
+    return any(map(is_expanding, schema.types))
 
 
 def _write_table(table: pa.Table) -> pa.Buffer:

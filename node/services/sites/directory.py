@@ -25,8 +25,8 @@ BURST_SECONDS = 2.0
 """A site may use the allowance of this many seconds at once."""
 MAX_BYTE_WAIT = 5.0
 """Seconds that a request may wait for bandwidth."""
-MAX_OPEN_REQUESTS = 64
-"""Requests of one site that a node handles at once."""
+MAX_OPEN_REQUESTS = 16
+"""Requests of one site that a node handles at once. Their bodies must not use up `MAX_BUFFERED_BYTES`."""
 SITES_PER_SECOND = 25
 """The reports that a mesh aims to receive in a second, as long as the interval stays below `MAX_INTERVAL`."""
 MAX_INTERVAL = 60.0

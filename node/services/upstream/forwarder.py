@@ -297,6 +297,9 @@ class Forwarder:
         if output.error:
             raise DeliveryFailed(output.error, output.code, blocked=not output.retryable)
         await self._store_letters(delivery, letters, entries)
+        if mismatches and await self._record_lost_answers(buffer, key, mismatches[0]):
+            self._has_room.set()
+            return
         if mismatches:
             await self._resolve_mismatch(buffer, delivery, mismatches[0])
         elif key in buffer.logs and not buffer.logs[key].entries:
@@ -314,12 +317,20 @@ class Forwarder:
         delivery.excused += [tuple(letter.position) for letter in letters]
         letters.clear()
 
+    async def _record_lost_answers(self, buffer: Buffer, key: LogKey, mismatch: wire.Mismatch) -> bool:
+        """Delete the entries that the sink has, although the site has not heard so. Returns whether there were any."""
+        head = mismatch.head
+        answers = [wire.Committed(head.id, head.sequence, 0), wire.Committed(mismatch.after, mismatch.sequence, 0)]
+        entries = await self._call_buffer(buffer.list_entries, key, 1)
+        published = entries and recovery.infer_publication(buffer.logs[key], entries[0], mismatch)
+        for answer in [*answers, published] if published else answers:
+            if await self._call_buffer(buffer.record_answer, key, answer):
+                return True
+        return False
+
     async def _resolve_mismatch(self, buffer: Buffer, delivery: _Delivery, mismatch: wire.Mismatch) -> None:
         """Raise DeliveryFailed unless the site can continue by itself, or the user has accepted the sink."""
         key, head = delivery.key, mismatch.head
-        if await self._call_buffer(buffer.record_answer, key, wire.Committed(head.id, head.sequence, 0)):
-            self._has_room.set()  # only the answer to a commit was lost
-            return
         await self._call_buffer(buffer.update_log, key, sink_generation=mismatch.generation)
         log, state = buffer.logs[key], buffer.unseal_state(head.state)
         verdict = recovery.judge_mismatch(log, mismatch, state, replayable=self._is_replayable(key[0]))

@@ -4,7 +4,7 @@ import enum
 
 from msgspec.structs import replace
 
-from node.remote.deliveries import Mismatch
+from node.remote.deliveries import Mismatch, Published
 from node.services.upstream.buffer import Entry, LocalRun, Log, ResumeState
 
 _CAUSE = "the site was probably restored from a disk image, or cloned"
@@ -29,6 +29,15 @@ class Verdict(enum.Enum):
     BEHIND = "the sink has lost records that this site has delivered; it was probably restored from a backup"
     FOREIGN = "the sink has records from another installation of this site, or from a deleted task of the same name"
     AHEAD = f"the sink has records that the site does not know of, and the site cannot continue from them: {_CAUSE}"
+
+
+def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published | None:
+    """Return the lost answer to the first entry. The next run begins only after this one is published."""
+    head, (generations, runs) = mismatch.head, log.offsets
+    is_passed = (mismatch.generation, mismatch.run) > (first.run.generation + generations, first.run.number + runs)
+    if first.kind == "publish" and is_passed and mismatch.after == log.head:
+        return Published(first.id, has_records=head.id == log.head and mismatch.is_published and head.records > 0)
+    return None
 
 
 def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, replayable: bool) -> Verdict:
