@@ -104,7 +104,8 @@ sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
 
 chaos: $(VENV)/ready
-	CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) $(BIN)/python -m pytest -q -s \
+	CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
+		tests/scenarios/test_site_network.py \
 		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
 
 fuzz: $(VENV)/ready

@@ -12,6 +12,7 @@ class Relay:
 
     def __init__(self, url: str) -> None:
         self.url, self._port, self.open = url, URL(url).port, True
+        self.target = url
         self._writers: list[asyncio.StreamWriter] = []
 
     async def __aenter__(self) -> Self:

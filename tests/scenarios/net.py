@@ -157,11 +157,13 @@ class NamespaceNetwork:
 
     # ---- cuts
 
+    def run_iptables(self, name: str, *arguments: str) -> None:
+        _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", *arguments)
+
     def block_incoming(self, name: str, others: Sequence[str], how: Sequence[str] = DROP) -> None:
         """The node hears no more of these others; they still hear it."""
         for other in others:
-            rule = ("-A", "INPUT", "-s", self.get_address(other), *how)
-            _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", *rule)
+            self.run_iptables(name, "-A", "INPUT", "-s", self.get_address(other), *how)
 
     @property
     def hub(self) -> str:
@@ -170,8 +172,7 @@ class NamespaceNetwork:
 
     def block_host_port(self, name: str, port: int) -> None:
         """The node gets no answer from this port of the host."""
-        rule = ("-A", "INPUT", "-s", self.hub, "-p", "tcp", "--sport", str(port), *DROP)
-        _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", *rule)
+        self.run_iptables(name, "-A", "INPUT", "-s", self.hub, "-p", "tcp", "--sport", str(port), *DROP)
 
     def cut(self, side: Sequence[str], other: Sequence[str], how: Sequence[str] = DROP) -> None:
         """None of `side` and none of `other` hear each other."""
@@ -181,21 +182,30 @@ class NamespaceNetwork:
 
     def heal(self) -> None:
         for name in self._hosts:
-            _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", "-F", "INPUT")
+            self.run_iptables(name, "-F", "INPUT")
 
 
 class NetMesh(Mesh):
-    """A mesh with a namespace for each node. Each node is given the key of the mesh and all others as seeds."""
+    """A mesh with a namespace for each node. Each node is given the key of the mesh and all others as seeds.
+
+    `outsiders`: get a namespace too, but no node.
+    """
 
     def __init__(
-        self, folder: Path, names: Sequence[str], far: WanConfig | None = None, profile: str = "local"
+        self,
+        folder: Path,
+        names: Sequence[str],
+        far: WanConfig | None = None,
+        profile: str = "local",
+        *,
+        outsiders: Sequence[str] = (),
     ) -> None:
-        self.net = NamespaceNetwork(names, far)
+        self.net = NamespaceNetwork([*names, *outsiders], far)
         bearer = folder / "bearer"
         bearer.write_text(BEARER)
         bearer.chmod(0o600)
-        self._make_setup = self.net.make_setup_factory(bearer, profile)
-        super().__init__(folder, names, place=self._make_setup)
+        self.make_setup = self.net.make_setup_factory(bearer, profile)
+        super().__init__(folder, names, place=self.make_setup)
         with self.config.open("a") as config:
             config.write("[http]\ninsecure = true\n")
 
@@ -214,7 +224,7 @@ class NetMesh(Mesh):
         """Stopped nodes will start at addresses that they never had."""
         for node in nodes:
             self.net.change_address(node.name)
-            node.use_setup(self._make_setup(node.name))
+            node.use_setup(self.make_setup(node.name))
 
     def destroy_nodes(self, *, failed: bool) -> None:
         try:
