@@ -286,6 +286,8 @@ class JobRun:
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
         if publish and self.job.since is not None and not self.job.letters and self.plugins.writes_to_buffer:
             await self._agree_on_cursor()
+        if self.job.sink_nodes:
+            self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
         sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
         self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
         await pipeline.run()

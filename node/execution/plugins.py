@@ -194,10 +194,13 @@ class JobPlugins:
         """The one of several streams to which the job is narrowed."""
         self.stream = self.stream_name or str(self.spec.source.get("stream", ""))
 
+    drain_job: Callable[[], None] = staticmethod(lambda: None)
+    """Makes the job commit and stop. Set only for a shard with a remote sink."""
+
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host)
-        plugins.secret_values = self.secret_values
+        plugins.secret_values, plugins.drain_job = self.secret_values, self.drain_job
         plugins._first_connections, plugins._first_secrets = self._first_connections, self._first_secrets
         return plugins
 
@@ -247,7 +250,7 @@ class JobPlugins:
             from node.remote.remote_sink import connect_sink
 
             assert self._host.ask is not None
-            return await connect_sink(self._host.ask, self.job, index, self._add_notices)
+            return await connect_sink(self._host.ask, self.job, index, self._add_notices, self.drain_job)
         table = self.spec.sink[index]
         if self.writes_to_buffer:
             return BufferSink(self.job, self._host.ask, table)

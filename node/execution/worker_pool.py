@@ -3,6 +3,9 @@
 Invariants: a worker serves one tenant for its whole life, and there are at most `size` workers. Jobs under a limit of
 `memory` form a group with additional workers of its own, to which the same rules apply.
 
+Jobs that run a sink for another node form such a group too, but never wait: each tenant gets at least one worker. Their
+callers already hold a worker, so two nodes could otherwise wait for each other, and draining one would fail its caller.
+
 A job goes to the worker of its tenant that has the fewest jobs. A bundle counts as one job. A new worker starts while
 all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a job that
 no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so that their
@@ -25,7 +28,7 @@ from msgspec.structs import replace
 from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress
 from node.execution.job import build_refusal_report, build_report
-from node.execution.watchdog import MAX_STEP, KillReason, MemoryLimits, Scopes, Suspects, get_task_id
+from node.execution.watchdog import MAX_STEP, KillReason, MemoryLimits, MemoryScope, Scopes, Suspects, get_task_id
 from node.execution.worker_process import Worker, WorkerOwner
 from node.execution.worker_protocol import SetWorkerRate
 
@@ -56,6 +59,9 @@ before it has committed anything, so that a long step is completed eventually.
 
 MAX_IDLE_CPU = 1.0
 """Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
+
+_SERVING = MemoryScope("task", "(serving)")
+"""Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
 
 
 class _QueueKey(NamedTuple):
@@ -96,6 +102,7 @@ class WorkerPool:
         `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
         plugin may be stuck without ever awaiting.
         """
+        scopes = (*scopes, _SERVING) if job.key.kind == "serve" else scopes
         queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
@@ -252,7 +259,7 @@ class WorkerPool:
                 best.turn_began = _get_loop_time()
             return best
         group = [worker for worker in self._workers if worker.scopes == scopes]
-        if len(group) < self._memory.count_allowed_workers(scopes, self._size):
+        if len(group) < self._memory.count_allowed_workers(scopes, self._size) or (best is None and _SERVING in scopes):
             self._workers.append(Worker(self._owner, self, tenant, scopes))
             return self._workers[-1]
         if any(worker.leaving for worker in group):  # its place is free in a moment
@@ -270,7 +277,7 @@ class WorkerPool:
         for worker in self.list_live_workers():
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
-            elif worker.tenant in warm:
+            elif worker.tenant in warm and _SERVING not in worker.scopes:
                 warm.remove(worker.tenant)
             elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
                 worker.disconnect()

@@ -35,16 +35,18 @@ from node.remote.sink_calls import RefusedRecord, SentBatch, SinkReply, SinkRequ
 from node.remote.streams import FrameReader, encode_frame
 from plugins.encoding.batches import decode_builtins
 
-KEEP_ALIVE_SECONDS = 15.0
-"""A session ends after a minute without a call, and a source may be silent for longer."""
+KEEP_ALIVE_SECONDS = 5.0
+"""A session ends after a minute without a call, and a source may be silent for longer. The answer tells an idle job
+that the node of its sink is paused.
+"""
 SINK_NODE_LOST = "sink-node-lost"
 
 
 class _Session:
     """The caller's end of a session. After an error or a cancelled request, it can only be closed."""
 
-    def __init__(self, ask: Ask, name: str) -> None:
-        self._ask, self._name = ask, name
+    def __init__(self, ask: Ask, name: str, drain_job: Callable[[], None]) -> None:
+        self._ask, self._name, self._drain_job = ask, name, drain_job
         self._reader = FrameReader[SinkReply](SinkReply, sink_calls.MAX_MESSAGE_BYTES)
         self._lock = asyncio.Lock()
         self.error: CollectError | None = None
@@ -81,6 +83,8 @@ class _Session:
         except Retryable as error:
             self._record_error(error)
             return SessionOutput()
+        if output.is_paused:
+            self._drain_job()
         if output.has_ended:
             kind = Retryable if output.retryable else Permanent
             self.error = kind(output.error or "its node has ended the session", code=output.code or SINK_NODE_LOST)
@@ -202,14 +206,19 @@ RemoteSink: Any = type(
 )
 
 
-async def connect_sink(ask: Ask, job: Job, index: int, add_notices: Callable[[JobCounts], None]) -> Sink:
-    """Create a sink of the job on its node in `Job.sink_nodes`. Raises what creating it there raises."""
+async def connect_sink(
+    ask: Ask, job: Job, index: int, add_notices: Callable[[JobCounts], None], drain_job: Callable[[], None]
+) -> Sink:
+    """Create a sink of the job on its node in `Job.sink_nodes`. Raises what creating it there raises.
+
+    `drain_job` is called when that node is paused, so that the job commits and is leased again with another one.
+    """
     serving = Job(
         key=JobKey(job.key.task, "", "serve", job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
         mode=job.mode, legacy=job.legacy, stream=job.stream, load_ms=job.load_ms, letters=(None,) * bool(job.letters),
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(serving, node=job.sink_nodes[index]))
-    session = _Session(ask, name)
+    session = _Session(ask, name, drain_job)
     sink: Sink = RemoteSink(session, add_notices)
     assert isinstance(sink, _SinkProxy)
     try:

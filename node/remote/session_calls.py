@@ -27,6 +27,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
     """What the job of a session has written since the last call.
 
     `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
+    `is_paused`: the node of the session is paused, drained or stopping, so the caller should continue on another.
     """
 
     data: bytes = b""
@@ -35,6 +36,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
     error: str = ""
     code: str = ""
     retryable: bool = True
+    is_paused: bool = False
 
 
 class ExchangeSession(Call[SessionOutput], name="session.exchange"):

@@ -39,6 +39,8 @@ POLL_SECONDS = 10.0
 """The longest that a call waits. The caller then asks again."""
 IDLE_TIMEOUT = 60.0
 """Seconds without a call after which a session ends."""
+WATCH_SECONDS = 1.0
+"""Seconds between two checks that the caller of a remote sink is still there."""
 MAX_DURATION = 30 * 86_400.0
 """Seconds."""
 MAX_PER_OWNER, MAX_OWNED = 2, 24
@@ -132,14 +134,27 @@ class SessionService(Service):
             raise build_refusal(503, "busy", "too many deliveries are in progress; try again", retry_after=2)
 
     async def _run_job(self, name: str, session: _Session, job: Job) -> None:
+        """A remote sink is stopped when its caller is gone, as it would be on one node, even if it waits for a lock."""
+        running = asyncio.ensure_future(
+            self.host.run_in_worker(replace(job, key=replace(job.key, run=name)), MAX_DURATION)
+        )
         try:
-            session.report = await self.host.run_in_worker(replace(job, key=replace(job.key, run=name)), MAX_DURATION)
+            while not (await asyncio.wait([running], timeout=WATCH_SECONDS if session.caller else None))[0]:
+                if self._is_abandoned(session):
+                    self._close(session)
+                    return
+            session.report = running.result()
             session.input.clear()
             self._notify(session)
             self._notify(None)
             await self._wait_until(session, lambda: session.is_closed, IDLE_TIMEOUT)
         finally:
+            running.cancel()
             del self._sessions[name]
+
+    def _is_abandoned(self, session: _Session) -> bool:
+        is_alive = not session.caller or session.caller in self.host.core.ownership.get_live_nodes()
+        return session.is_closed or time.monotonic() - session.used_at > (IDLE_TIMEOUT if is_alive else WATCH_SECONDS)
 
     @handles
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
@@ -164,7 +179,7 @@ class SessionService(Service):
         await self._wait_until(session, is_ready)
         data, session.output = bytes(session.output[:MAX_SESSION_BYTES]), session.output[MAX_SESSION_BYTES:]
         if (report := session.report) is None or session.output:
-            return SessionOutput(data, is_full=len(session.input) > 1)
+            return SessionOutput(data, is_full=len(session.input) > 1, is_paused=self.host.core.executor.paused)
         self._close(session)
         error = report.error or ("" if report.state == "done" else "the job that writes to the sink was stopped")
         return SessionOutput(data, has_ended=True, error=error, code=report.code, retryable=report.retryable)
@@ -183,8 +198,7 @@ class SessionService(Service):
         session.output += call.output
         self._notify(session)
         while call.wait and not await self._wait_until(session, lambda: bool(session.input or session.is_closed)):
-            is_orphan = session.caller and session.caller not in self.host.core.ownership.get_live_nodes()
-            if is_orphan or time.monotonic() - session.used_at > IDLE_TIMEOUT:
+            if self._is_abandoned(session):
                 self._close(session)
         self._notify(session)
         return session.input.pop(0) if call.wait and not session.is_closed else b""

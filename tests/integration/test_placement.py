@@ -201,6 +201,79 @@ async def test_a_slow_sink_holds_the_source_back(client: AsyncClient) -> None:
     assert max(leads) <= 3
 
 
+async def test_a_run_leaves_the_node_of_its_sink_when_that_is_paused(
+    nodes: dict[str, RunningNode], client: AsyncClient
+) -> None:
+    source, copy = nodes["a"].root / "slow.db", nodes["b"].root / "paused.db"
+    insert_rows(source, "t", range(5000))
+    await client.submit(
+        {
+            "name": "paused",
+            "source": {"plugin": "sql", "path": "slow.db", "table": "t", **AT_A},
+            "sink": {"plugin": "sqlite", "path": "paused.db", "table": "t", "mode": "append", **AT_B},
+            "limits": {"rate": 10, "shards": 1},
+        }
+    )
+
+    async def has_read() -> bool:
+        run = (await client.get_task("paused")).run
+        return run is not None and run.records.read > 0
+
+    async def is_waiting() -> bool:
+        reason = str((await client.get_task("paused")).reason)
+        return "for its sink" in reason and "node b is paused" in reason
+
+    await wait_until(has_read, "the run has begun", 120)
+    await client.control_node("b", "pause")
+    try:
+        await wait_until(is_waiting, "the run waits for a node")
+    finally:
+        await client.control_node("b", "resume")
+    task = await client.update_task("paused", {"limits": {"rate": 1e6}})
+    await client.wait([task], timeout=120)
+    assert read_rows(copy, "t") == read_rows(source, "t")
+    assert await client.list_errors("paused") == []
+
+
+async def test_tenants_that_copy_in_opposite_directions_do_not_wait_for_each_other(client: AsyncClient) -> None:
+    """Each node has one worker, which the reading job holds. No request is answered until both sinks have sent one."""
+    callers, both = set[str](), asyncio.Event()
+
+    async def accept_records(request: web.Request) -> web.Response:
+        callers.add(request.path)
+        if len(callers) == 2:
+            both.set()
+        await both.wait()
+        return web.json_response({})
+
+    app = web.Application()
+    app.add_routes([web.post("/{tenant}", accept_records)])
+    await client.create_tenant("north", {"networks": ["127.0.0.1"]})
+    async with TestServer(app) as server:
+        specs = [
+            {
+                "tenant": tenant,
+                "source": {"plugin": "bench", "records": 1, **reader},
+                "sink": {"plugin": "http", "url": str(server.make_url(f"/{tenant}")), **writer},
+            }
+            for tenant, reader, writer in (("north", AT_A, AT_B), ("default", AT_B, AT_A))
+        ]
+        for task in await asyncio.gather(*(run_new_task(client, spec) for spec in specs)):
+            assert "sink-node-lost" not in [error.code for error in await client.list_errors(task)]
+
+
+async def test_a_remote_sink_that_hangs_is_stopped_with_its_run(client: AsyncClient) -> None:
+    connections = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
+    async with await asyncio.start_server(lambda *ends: connections.put_nowait(ends), "127.0.0.1") as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+        sink = {"plugin": "http", "url": url, "batch_size": 1, "timeout": 600, **AT_B}
+        (task,) = await client.submit({"source": {"plugin": "bench", "records": 5, **AT_A}, "sink": sink})
+        reader, writer = await asyncio.wait_for(connections.get(), 120)
+        with contextlib.closing(writer):
+            await client.control_task(task.id, "cancel")
+            await asyncio.wait_for(reader.read(), 120)
+
+
 async def test_the_notices_and_errors_of_a_remote_sink_reach_the_run(
     nodes: dict[str, RunningNode], client: AsyncClient
 ) -> None:
