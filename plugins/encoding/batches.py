@@ -50,13 +50,13 @@ def encode_batch(batch: Batch) -> EncodedBatch:
 def decode_batch(encoded: EncodedBatch, number: int, *, max_bytes: int) -> Batch:
     """Return the batch with the positions `(number - 1, number]`. Raises Permanent (code "malformed")."""
     with _refuse_malformed_batch():
-        return _read_batch(encoded, _decompress(encoded, max_bytes), number)
+        return _read_batch(encoded, _decompress_batch(encoded, max_bytes), number)
 
 
 def decode_site_batch(encoded: EncodedBatch, number: int) -> tuple[Batch, int]:
     """Like `decode_batch`, within the limits for a site. Also returns about the bytes that it takes in memory."""
     with _refuse_malformed_batch():
-        raw = _decompress(encoded, MAX_BATCH_BYTES)
+        raw = _decompress_batch(encoded, MAX_BATCH_BYTES)
         weight = 0 if encoded.is_arrow else weigh_packed_records(raw.to_pybytes())
         batch = _read_batch(encoded, raw, number)
         if isinstance(batch.records, Columns):
@@ -73,7 +73,7 @@ def weigh_site_batch(batch: Batch, encoded: EncodedBatch) -> int:
     if encoded.is_arrow and isinstance(batch.records, Columns):
         return weigh_table(_decode_dictionaries(batch.records.table))
     if encoded.size > MAX_VALUES:
-        return weigh_packed_records(_decompress(encoded, MAX_BATCH_BYTES).to_pybytes())
+        return weigh_packed_records(_decompress_batch(encoded, MAX_BATCH_BYTES).to_pybytes())
     return 8 * encoded.size
 
 
@@ -85,7 +85,7 @@ def _refuse_malformed_batch() -> Iterator[None]:
         raise Permanent(f"a batch is malformed: {error}", code="malformed") from None
 
 
-def _decompress(encoded: EncodedBatch, max_bytes: int) -> pa.Buffer:
+def _decompress_batch(encoded: EncodedBatch, max_bytes: int) -> pa.Buffer:
     if not 0 <= encoded.size <= max_bytes:
         raise ValueError(f"it has {encoded.size:,} bytes; the limit is {max_bytes:,}")
     return _CODEC.decompress(encoded.data, encoded.size)
