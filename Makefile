@@ -19,12 +19,13 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo test test-all check fmt docs docs-serve servers sim chaos bench
+.PHONY: help demo demo-sites test test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
 
 help:
 	@echo "make demo      start three nodes here, collect real data, kill one node, and compare the result"
+	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests: all that need no server, no root and no long scenario"
 	@echo "make test-all  run all tests; those that lack a server, root or ../shared are skipped with the reason"
 	@echo "make check     check style, types, import rules and the documentation site, and install the wheels in empty environments"
@@ -62,6 +63,9 @@ servers-npm: .node-servers/ready
 
 demo: $(VENV)/ready
 	$(BIN)/python -m examples.demo
+
+demo-sites: $(VENV)/ready
+	$(BIN)/python -m examples.demo_sites
 
 # Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
 PYTEST := SSL_CERT_FILE=/dev/null $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q

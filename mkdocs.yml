@@ -60,6 +60,7 @@ nav:
           - Files to database: guides/files-to-database.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Many hosts: guides/many-hosts.md
+          - Sites behind firewalls: sites.md
           - Airflow and dbt: guides/airflow-and-dbt.md
           - Query from a warehouse: guides/warehouses.md
       - Topics:

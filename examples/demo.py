@@ -14,6 +14,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -191,19 +192,19 @@ async def run_demo(console: Console) -> None:
         work = folder / "work"
         work.mkdir()
         shutil.copytree(HERE / "data", work / "data")
-        async with asyncio.timeout(TIMEOUT):
-            with Mesh(folder, work) as mesh:
-                await Demo(console, mesh, work).run()
+        with Mesh(folder, work) as mesh:
+            await Demo(console, mesh, work).run()
 
 
-def main() -> int:
+def run_to_end(demo: Callable[[Console], Awaitable[None]], timeout: float) -> int:
+    """Run a demo, say how it has ended, and return the exit code."""
     console = Console(highlight=False, soft_wrap=True)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the nodes end with us
     began = time.monotonic()
     try:
-        asyncio.run(run_demo(console))
+        asyncio.run(asyncio.wait_for(demo(console), timeout))
     except TimeoutError:
-        console.print(f"[bold red]demo failed[/bold red]: not done after {TIMEOUT:.0f} s")
+        console.print(f"[bold red]demo failed[/bold red]: not done after {timeout:.0f} s")
         return 1
     except KeyboardInterrupt:
         console.print("demo stopped; its nodes and temporary files are gone")
@@ -216,4 +217,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_to_end(run_demo, TIMEOUT))

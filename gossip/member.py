@@ -3,7 +3,7 @@
 import enum
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 
@@ -115,9 +115,13 @@ def is_newer_claim(incarnation: int, state: MemberState, known: Member) -> bool:
     return (incarnation, RANK[state]) > (known.incarnation, RANK[known.state])
 
 
-def negotiate_protocol(metas: Iterable[Meta], own: int = PROTOCOL) -> int:
-    """Return the protocol that a mesh of this node and these members speaks."""
-    return min([own, *(meta.protocol for meta in metas)])
+def negotiate_protocol(metas: Collection[Meta], own: int = PROTOCOL) -> int:
+    """Return the protocol that a mesh of this node and these members speaks.
+
+    A newcomer that is too old for a member stops before it becomes ready, so it does not count.
+    """
+    oldest = max((meta.oldest for meta in metas), default=0)
+    return min([own, *(meta.protocol for meta in metas if meta.ready or meta.protocol >= oldest)])
 
 
 def describe_incompatible_members(metas: Iterable[Meta]) -> list[str]:

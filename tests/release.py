@@ -64,6 +64,8 @@ COPIES: dict[str, dict[str, Any]] = {
 NEW_FEATURES: dict[str, dict[str, Any]] = {
     "/streams": {**COPIES["folder"], "streams": {"towns": {"skip": True}}},
     "/combine_streams": {**COPIES["combined"], "combine_streams": True},
+    "/sites": {**COPIES["database"], "name": "shops", "sites": {}},
+    "/source/placement": {**COPIES["table"], "source": {**ORDERS, "placement": {"nodes": ["a"]}}},
     "/sink/path": COPIES["literal"],
     "/sink/mode": {"source": ORDERS, "sink": {**COPIES["database"]["sink"], "mode": "upsert"}},
     "/source/types/n": {**COPIES["sales"], "source": {**SALES, "types": {"n": "decimal(8,2)"}}},
@@ -142,6 +144,18 @@ async def replace_program(mesh: Mesh, node: Node, program: Path) -> None:
     print({member.name: member.version for member in (await fetch_cluster(node)).nodes})
 
 
+async def check_old_node_cannot_join(mesh: Mesh, program: Path) -> None:
+    """A node of the previous release stops when it meets the upgraded mesh, and does not hold the mesh back."""
+    late = Node("late", mesh.folder, mesh.config, mesh.nodes[0].place)
+    late.program = program
+    code, output = await late.start_and_fail("--join", mesh.token)
+    print(output)
+    assert code != 0
+    assert "no common protocol with the mesh" in output
+    task = await submit_task(mesh.nodes[0], {**GROWING, "name": "later", "sink": {"plugin": "jsonl", "path": "later"}})
+    assert not task.legacy
+
+
 @pytest.fixture(scope="module")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """The `collect-node` of the previous release, and that of this tree."""
@@ -182,6 +196,7 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
         ):
             print(await run_collect(a, line))
         if (a.data / "format").read_text().splitlines()[0] != old_format:
+            await check_old_node_cannot_join(mesh, old)
             await a.kill()
             a.program = old
             print(output := (await a.start_and_fail())[1])
@@ -239,6 +254,9 @@ async def test_upgrade_keeps_the_output_until_a_reset(
             assert [(item.pointer, "1.0.0" in item.message) for item in refusal.value.problem.errors] == [
                 (pointer, True)
             ]
+        async with a.open_client() as client:
+            with pytest.raises(ProblemError, match="upgrade all nodes first"):
+                await client.add_site("berlin")
         assert (await run_collect(a, f"apply {' '.join(files)}")).count("unchanged") == len(files)
         assert await run_copies(mesh, "submit", *files) == before
         await replace_program(mesh, b, programs[1])
@@ -247,6 +265,7 @@ async def test_upgrade_keeps_the_output_until_a_reset(
         async with a.open_client() as client:
             with pytest.raises(ProblemError) as refusal:
                 await client.replace_task("folder", {"name": "folder", **COPIES["literal"]})
+            assert (await client.add_site("berlin")).urls
         assert "--full-refresh" in str(refusal.value.problem.errors[0].remedy)
         after = await run_copies(mesh, "run --yes --full-refresh", "table", "folder", "literal", "sales")
         assert after["table"] == after["folder/orders"] != before["table"]

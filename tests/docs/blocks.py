@@ -12,7 +12,10 @@ PLUGIN = ROOT / "examples" / "plugin"
 DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
 ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 JOBS = ("setup", "database-to-lake", "keep-up-to-date", "api-to-database", "files-to-database", "many-hosts")
-TUTORIALS = [["README.md"], ["docs/tutorial.md"], ["examples/README.md"], [f"docs/guides/{job}.md" for job in JOBS]]
+TUTORIALS = [
+    *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
+    [f"docs/guides/{job}.md" for job in JOBS],
+]
 """Pages that a reader follows from top to bottom, in one terminal."""
 GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in TUTORIALS for name in names)]
 """Pages from which a reader takes single examples."""

@@ -32,7 +32,7 @@ BLOCKS = {
     ("writing-plugins.md", "python"): 12,  # test_pages.py
 }
 FILES = (
-    r"(__init__|demo|nodes|bars)\.py",  # make demo
+    r"(__init__|demo|demo_sites|nodes|bars)\.py",  # make demo demo-sites
     r"helpdesk\.py",  # test_tutorials.py
     r"(airflow_dag|dagster_asset)\.py",  # make orchestrators
     r"data/.*|.*README\.md",

@@ -41,6 +41,8 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
         file.write_text(_replace_patterns(file.read_text(), local))
     steps = [step for page in pages for step in read_examples(ROOT / page)]
     script = "\n".join([PRELUDE, *(_block_to_script(*step) for step in steps), EPILOGUE])
+    if "sqlite3 " in script:
+        find_program("sqlite3")
     with ExitStack() as stack:
         database = stack.enter_context(_run_database()) if "psql" in script else {}
         done = subprocess.run(
@@ -105,6 +107,7 @@ def _make_environment(folder: Path, port: int) -> dict[str, str]:
         "COLLECT_URL": f"http://127.0.0.1:{port}",
         "COLLECT_HTTP__BIND": f"127.0.0.1:{port}",
         "COLLECT_MESH__BIND": f"127.0.0.1:{port + 1}",
+        "COLLECT_SITES__BIND": f"127.0.0.1:{port + 4}",
         "COLLECT_RESOURCES__WORKERS": "1",
         "COLLECT_MESH__MDNS": "false",
         "COLLECT_GOSSIP__PROFILE": "local",

@@ -6,6 +6,7 @@ import msgspec
 
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
+from gossip.member import negotiate_protocol
 from gossip.versions import TYPED_PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
@@ -152,8 +153,8 @@ class Leasing:
 
     def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
         """See `derive_sides`. A node of version 1.0.0 can neither call a remote sink nor run one."""
-        is_mixed = any(member.meta.protocol < TYPED_PROTOCOL for member in self.scheduler.ownership.members.values())
-        if is_mixed and not needs.has_placed_sides:
+        metas = [member.meta for member in self.scheduler.ownership.members.values()]
+        if negotiate_protocol(metas) < TYPED_PROTOCOL and not needs.has_placed_sides:
             return [needs]
         return derive_sides(needs, self.node_facts, self.inspect_plugin)
 
