@@ -171,7 +171,7 @@ class Demo:
         await self.show_sites()
 
     async def wait_for_sites(self, names: Collection[str], is_reached: Callable[[Site], object]) -> None:
-        while not all(is_reached(site) for site in await self.client.list_sites() if site.name in names):  # noqa: ASYNC110 -- another process changes it
+        while not all(is_reached(site) for site in await self.client.list_sites() if site.name in names):
             await asyncio.sleep(0.2)
 
     async def show_sites(self) -> None:

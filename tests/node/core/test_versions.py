@@ -88,6 +88,12 @@ def test_a_mesh_uses_the_lowest_protocol_of_its_members() -> None:
     assert negotiate_protocol(metas[:2], PROTOCOL + 3) == PROTOCOL + 1
 
 
+def test_a_newcomer_that_is_too_old_does_not_lower_the_protocol() -> None:
+    upgraded = Meta(name="a", protocol=PROTOCOL, oldest=PROTOCOL, ready=True)
+    assert negotiate_protocol([upgraded, Meta(name="late", protocol=OLDEST_PROTOCOL)]) == PROTOCOL
+    assert negotiate_protocol([upgraded, Meta(name="working", protocol=OLDEST_PROTOCOL, ready=True)]) == OLDEST_PROTOCOL
+
+
 def test_only_members_without_a_common_protocol_are_incompatible() -> None:
     near = [Meta(name="old", protocol=OLDEST_PROTOCOL), Meta(name="new", protocol=PROTOCOL + 5, oldest=PROTOCOL)]
     assert describe_incompatible_members(near) == []
