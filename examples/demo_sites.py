@@ -32,7 +32,7 @@ SLOW_LINK = 2000
 TASK = {
     "name": "sales",
     "sites": {"kind": "shop"},
-    "schedule": "every 1s",
+    "schedule": "every 2s",
     "mode": "incremental",
     "incremental": {"field": "id"},
     "expect": {"anomalies": False},
