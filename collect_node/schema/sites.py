@@ -109,6 +109,7 @@ class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `at`: the time by the site's clock, in seconds since the epoch. Ages are measured against it.
     - `buffer_bytes`, `buffer_limit`: how much of its buffer is used, and its size.
     - `buffer_full_at`: when collection last had to wait for room in the buffer.
+    - `warnings`: those that concern no assigned task, for example that its clock is wrong.
     """
 
     version: str = ""
@@ -117,6 +118,7 @@ class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     buffer_limit: int = 0
     buffer_full_at: float | None = None
     tasks: list[TaskReport] = []
+    warnings: list[str] = []
 
 
 class EnrollRequest(msgspec.Struct, kw_only=True):
@@ -144,12 +146,13 @@ class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     - `previous`: the last instance that the main mesh has accepted from this disk, and those that were started since.
       Empty at the first start. If there are too many, keep the first and the latest.
-    - `digest`: that of the assignments which the site has.
+    - `digest`: that of the assignments which the site has. `tasks`: the ids of all tasks that it keeps.
     """
 
     report: SiteReport = msgspec.field(default_factory=SiteReport)
     previous: list[str] = []
     digest: str = ""
+    tasks: list[str] = []
 
 
 class SyncAnswer(msgspec.Struct, kw_only=True):
@@ -159,12 +162,17 @@ class SyncAnswer(msgspec.Struct, kw_only=True):
     - `digest`: to send with the next request.
     - `urls`: the addresses to dial from now on. If the list is empty, the site keeps its own.
     - `interval`: the seconds until the next request.
+    - `ended`: for the `tasks` of the request that are known to be over, "deleted" or "unmatched". A site removes only
+      these. It pauses any other task that is missing from `assignments`, and keeps its buffer and replication slot.
+    - `at`: the time by the clock of the main mesh, in seconds since the epoch.
     """
 
     assignments: list[Assignment] | None = None
     digest: str = ""
     urls: list[str] = []
     interval: float = 2.0
+    ended: dict[str, str] = {}
+    at: float | None = None
 
 
 # ---- what users see

@@ -60,6 +60,8 @@ class ChangeTransforms(ShardTransforms):
             await self._tables[batch.stream][1].open()
         plugins, transforms = self._tables[batch.stream]
         if not self._mirrors:
+            if transforms.needed and not _is_page(batch):
+                _hide_previous_keys(plugins, batch)
             await self._warn_about_lost_field(batch, result := transforms.apply(batch, letters))
             return result
         traced = _trace_key(plugins, batch)
@@ -100,6 +102,13 @@ def _drop_previous_keys(records: Sequence[Record], key: Sequence[str]) -> None:
     for record in records:
         if not {*key} <= record.get(PREVIOUS_KEY, {}).keys():
             record.pop(PREVIOUS_KEY, None)
+
+
+def _hide_previous_keys(plugins: JobPlugins, batch: Batch) -> None:
+    """Remove the earlier keys if the transforms mask or drop a field of the key. They do not reach into that field."""
+    if (moved := [record for record in batch.records if PREVIOUS_KEY in record]) and _trace_key(plugins, batch) is None:
+        for record in moved:
+            del record[PREVIOUS_KEY]
 
 
 def _trace_key(plugins: JobPlugins, batch: Batch) -> dict[str, str] | None:

@@ -635,7 +635,7 @@ class JobPlugins:
         if not may_use_connection(policy, name := connection.info.name):
             remedy = explain_grant(UPSTREAM, "connections", name)
             raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
-        if connection.info.url.startswith(("duckdb:", "sqlite:")):  # the task cannot change the path of the file
+        if connection.info.url.startswith(("duckdb:", "sqlite:")) and table["plugin"] == "sql":  # it has no other path
             return replace(host, roots=self.process_host.roots), True
         return host, not (connection.info.plugin == table["plugin"] == "sqlalchemy")
 

@@ -43,6 +43,7 @@ class ExchangeSession(Call[SessionOutput], name="session.exchange"):
     """Send data to the job of a session. `wait`: wait a few seconds for output. Call it at least once a minute.
 
     `number`: counts the calls from 0, if they may be repeated or lost on their way. A wrong one ends the session.
+    `task`: if it is given, the session must have been opened for this task.
     """
 
     session: str
@@ -50,6 +51,7 @@ class ExchangeSession(Call[SessionOutput], name="session.exchange"):
     wait: bool = False
     owner: str = ""
     number: int | None = None
+    task: str = ""
 
 
 class CloseSession(Call[None], name="session.close"):

@@ -63,6 +63,7 @@ class _Session:
     owner: str
     used_at: float
     caller: str
+    task: str
     input: list[bytes] = field(default_factory=list)
     output: bytearray = field(default_factory=bytearray)
     next_number: int = 0
@@ -114,7 +115,7 @@ class SessionService(Service):
         if call.owner:
             await self._wait_for_room(call.owner)
         name = f"{self.host.core.me}-{secrets.token_hex(12)}"
-        self._sessions[name] = session = _Session(call.owner, time.monotonic(), call.caller)
+        self._sessions[name] = session = _Session(call.owner, time.monotonic(), call.caller, call.job.key.task)
         self._jobs.add(job := asyncio.create_task(self._run_job(name, session, call.job)))
         job.add_done_callback(self._jobs.discard)
         return name
@@ -161,7 +162,7 @@ class SessionService(Service):
         if (node := self._locate_session(call.session)) != self.host.core.me:
             return await self._call_node(node, call)
         session = self._sessions.get(call.session)
-        if session is None or session.owner != call.owner or session.is_closed:
+        if session is None or session.owner != call.owner or call.task not in ("", session.task) or session.is_closed:
             raise build_refusal(410, "session-ended", "the session has ended; open a new one")
         if len(call.data) > MAX_SESSION_BYTES or (call.data and len(session.input) > 1 and not session.report):
             raise build_refusal(429, "busy", "the sink has not read the earlier data yet")

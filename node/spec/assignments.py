@@ -8,6 +8,7 @@ import copy
 import hashlib
 import re
 from collections.abc import Iterator
+from urllib.parse import unquote
 
 import msgspec
 
@@ -30,7 +31,8 @@ _ASSIGNABLE_KEYS = frozenset({
 })  # fmt: skip
 _IGNORED_KEYS = frozenset({"name", "tenant", "isolated", "on_partition", "sites"})
 """They describe the task in the main mesh."""
-_METHOD_OVERRIDE = re.compile(r"_method|x-.*method.*", re.IGNORECASE)
+_METHOD_OVERRIDE = re.compile(r"(?<![\w-])([_.]method|x-[\w-]*method[\w-]*)(?![\w-])", re.IGNORECASE)
+"""Parameters and headers with which web frameworks let a GET stand for another method."""
 
 
 def derive_local_name(assignment: Assignment) -> str:
@@ -94,6 +96,8 @@ def _check_source(
 ) -> Iterator[ProblemItem]:
     """Check what the options of the source mean, now that they are known to be valid."""
     source, plugin = spec.source, registry.get_source(spec.source["plugin"])
+    if source["plugin"] == "crawl" and source.get("download"):
+        yield ProblemItem(pointer="/source/download", message="the files of a site are read-only", remedy="remove it")
     if "connection" not in source:
         options = decode_options(plugin.Options, extract_options(source))
         roots = {split_path(path)[0] for path in plugin.list_paths(options)}
@@ -105,9 +109,10 @@ def _check_source(
         if not (is_local or policy.networks):
             remedy = "name a connection of the site instead, or have its owner list the network in [upstream] networks"
             yield ProblemItem(pointer="/source", message="the site allows no addresses in a task", remedy=remedy)
-    elif source["plugin"] == "http":
-        for request in list_requests(source):
-            names = [*request.get("headers", ()), *request.get("params", ())]
-            if request.get("method", "GET") != "GET" or any(map(_METHOD_OVERRIDE.fullmatch, names)):
-                message = "the connections of a site are read-only, so only GET is allowed"
-                yield ProblemItem(pointer="/source/method", message=message)
+    elif (url := source["connection_url"]).startswith(("duckdb:", "sqlite:")) and source["plugin"] != "sql":
+        yield ProblemItem(pointer="/source/plugin", message="cannot read this connection", allowed=["sql"])
+    elif url.startswith(("http://", "https://")):
+        methods = {request.get("method", "GET") for request in list_requests(source)}
+        if methods != {"GET"} or _METHOD_OVERRIDE.search(unquote(msgspec.json.encode(source).decode())):
+            message = "the connections of a site are read-only, so only GET is allowed"
+            yield ProblemItem(pointer="/source/method", message=message)

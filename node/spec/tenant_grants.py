@@ -72,6 +72,6 @@ def restrict_context(tenant: str, policy: TenantPolicy, context: SpecContext) ->
 
 def explain_grant(tenant: str, key: str, value: str) -> str:
     if tenant == UPSTREAM:
-        flag = f", or starts it with --allow-connection {value}" if key == "connections" else ""
+        flag = f", or gives --allow-connection {value} at each start" if key == "connections" else ""
         return f'to allow it, the owner of the site adds "{value}" to [upstream] {key} in its node.toml{flag}'
     return f"an admin of the mesh allows it with `collect tenant set {tenant} {key}+={value}`"

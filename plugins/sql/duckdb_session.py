@@ -235,11 +235,14 @@ class Session:
             kind = "IOException"
         text = f"{self._label}: {' '.join(message.replace(str(self.file.path), self._label).split())}"
         self._needs_reset |= kind not in (*_CODES, "CatalogException", "BinderException") and self._db is not None
-        if "No space left" in text:
+        if "No space left" in text and kind not in (
+            "InvalidInputException",
+            "ConversionException",
+        ):  # may quote a value
             return Retryable(f"{text}; free some space", code="disk-full")
         if kind == "InterruptException":
             return Permanent(f"{text} after {self._settings.timeout:g} s; raise timeout", code="timeout")
-        if kind == "PermissionException" or "exists in the" in text:
+        if kind == "PermissionException" or (kind == "CatalogException" and "exists in the" in text):
             return Permanent(f"{text}; SQL cannot use other files, the network or extensions", code="permission")
         if kind == "CatalogException" and re.search(r"(Table|Schema) with name .* does not exist", text):
             return Permanent(text, code="source-missing")

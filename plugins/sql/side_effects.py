@@ -14,16 +14,24 @@ _VOLATILE_FUNCTIONS = """
 SELECT DISTINCT proname::text FROM pg_catalog.pg_proc
 WHERE provolatile = 'v' AND prorettype <> 'trigger'::regtype AND NOT 'internal'::regtype::oid = ANY (proargtypes)
   AND NOT (pronamespace = 'pg_catalog'::regnamespace AND proname ~
-           '^(random.*|clock_timestamp|timeofday|gen_random_uuid|uuidv.|pg_sleep|pg_[a-z_]+_size)$')"""
-"""PostgreSQL requires a function with side effects to be volatile."""
-_MYSQL_WORDS = re.compile(r"(outfile|dumpfile|load_file|get_lock|sys_exec|sys_eval)\b", re.IGNORECASE)
+           '^(random.*|clock_timestamp|timeofday|gen_random_uuid|uuidv.|pg_sleep|pg_[a-z_]+_size)$')
+  OR proname ~ '^(crosstab.?|connectby|xpath_table)$'"""
+"""PostgreSQL requires a function with side effects to be volatile. Some extensions run any text as SQL, but are not."""
+_MYSQL_WORDS = re.compile(
+    r"(outfile|dumpfile|load_file|get_lock|sys_exec|sys_eval|direct_sql|service_get_\w+_locks)\b"
+    r"|(group_replication|asynchronous_connection_failover|keyring|version_tokens|audit_log)_\w+(?=`?\s*[(/#-])"
+    r"|(in|for)\s+share\b",
+    re.IGNORECASE,
+)
+"""Files, locks, and the functions with which plugins of the server are administered."""
+_MYSQL_HIDDEN_LOCK = re.compile(r"(\*/|(#|--).*\n|/\*M?!\d*)\s*share\b", re.IGNORECASE)
 _REASON = "the connections of a site are read-only for the main mesh"
 
 
 async def require_harmless_query(db: Database, query: str) -> None:
     """Raise Permanent if the query may have side effects."""
     if db.name != "PostgreSQL":
-        if db.name == "MySQL" and (word := _MYSQL_WORDS.search(query)):
+        if db.name == "MySQL" and (word := _MYSQL_WORDS.search(_MYSQL_HIDDEN_LOCK.sub(r"\1 for share", query))):
             raise Permanent(f"the query uses {word[0]}, but {_REASON}; remove it", code="permission")
         return
     text = query.lower().replace('""', '"')

@@ -121,9 +121,17 @@ class SiteMesh:
 
 
 @contextlib.asynccontextmanager
-async def start_site_mesh(folder: Path, names: Sequence[str] = ("main",)) -> AsyncIterator[SiteMesh]:
-    """Start a main mesh with these nodes. At the end, it and all its sites are killed; a failure prints their logs."""
-    async with contextlib.AsyncExitStack() as stack, Mesh(folder, names, place=lambda _: MAIN_SETUP) as main:
+async def start_site_mesh(
+    folder: Path, names: Sequence[str] = ("main",), *, port: int = 0, more: str = ""
+) -> AsyncIterator[SiteMesh]:
+    """Start a main mesh with these nodes. At the end, it and all its sites are killed; a failure prints their logs.
+
+    `port`: for the sites of a single node. `more`: sections of its node.toml.
+    """
+    setup = NodeSetup(flags=(*MAIN_SETUP.flags[:-1], f"127.0.0.1:{port}"))
+    main = Mesh(folder, names, place=lambda _: setup)
+    main.config.write_text(main.config.read_text() + more)
+    async with contextlib.AsyncExitStack() as stack, main:
         mesh = SiteMesh(main, await stack.enter_async_context(main.nodes[0].open_client()), stack)
         try:
             await mesh.client.change_settings({"sites.interval": 0.25})

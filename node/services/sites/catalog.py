@@ -3,16 +3,19 @@
 The steward of such a task announces each change in a shared record, a `TaskNotice`. Every node then fetches the task.
 So no node searches the other tasks, and an idle mesh sends nothing.
 
-A site removes the tasks that are missing from its assignments, so it must never get a list that is incomplete, or older
+A site pauses the tasks that are missing from its assignments, so it should never get a list that is incomplete, or older
 than its own. A node withholds the list while it lacks an announced task. Also, a digest begins with the sum of the
 versions behind it, which only rises: a node that has a lower sum than the site has missed an announcement.
+
+A site removes a task only if it is told that the task has ended. A mesh that has lost a task, for example because it
+was restored from an older backup, does not say so.
 """
 
 import asyncio
 import contextlib
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -36,6 +39,8 @@ FETCH_TIMEOUT = 2.0
 """Seconds that a replica has to answer."""
 SETTLE_TIME = 120.0
 """Seconds, with all members alive, after which an older state counts as the truth, as after a restore of a backup."""
+_LOST = -1
+"""The revision in the notice of a task that is gone, although no steward has seen its deletion."""
 _MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_partition"})
 """The keys of a spec that a site does not get."""
 
@@ -154,6 +159,17 @@ class TaskCatalog:
         self._hashes[site.name] = key, current
         return None if current == known_hash else assignments, f"{version}-{current}"
 
+    def find_ended_tasks(self, site: SiteRecord, task_ids: Iterable[str]) -> dict[str, str]:
+        """Return why each of these tasks is over for the site. A task that this mesh does not know is left out."""
+        ended = {}
+        for task_id in task_ids if self.is_complete(site.tenant) else ():
+            notice = self._notices.get(task_id.encode())
+            if notice is None or notice.tenant != site.tenant or notice.revision == _LOST:
+                continue
+            if notice.ended or not self.tasks[task_id].is_assigned_to(site):
+                ended[task_id] = "deleted" if notice.ended else "unmatched"
+        return ended
+
     def _should_wait(self, subject: str, *, is_behind: bool) -> bool:
         """Check whether this node may still catch up with what others know about a site or a task."""
         if not is_behind or self._host.list_dead_nodes():
@@ -267,7 +283,7 @@ class TaskCatalog:
                 str(task), reader.group.tenant, 1, reader.desired.revision, len(reader.facts.commands), ended
             )
         elif known is not None:
-            state = msgspec.structs.replace(known, revision=-1, ended=True)
+            state = msgspec.structs.replace(known, revision=_LOST, ended=True)
         else:
             return None
         if known is None:

@@ -55,11 +55,13 @@ class DeliveryRoutes:
     ) -> web.Response:
         """Send a part of the buffer of a site to the sink of a task. Only sites use this operation."""
         site = self._directory.authenticate_site(request)
-        assigned = await self._directory.find_assigned_task(site, task)
+        await self._directory.find_assigned_task(site, task)
         data = await read_body(request.clone(client_max_size=MAX_SESSION_BYTES))
         await self._directory.limit_bytes(site, len(data))
+        site = self._directory.authenticate_site(request)  # it may have been revoked or relabelled meanwhile
+        assigned = await self._directory.find_assigned_task(site, task)
         session = session or await self._open_session(site.name, assigned)
-        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name, number))
+        output = await self._exchange_data(ExchangeSession(session, data, wait, site.name, number, task))
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
         return web.Response(body=msgspec.msgpack.encode(DeliveryReply(session, output)), content_type=BINARY)

@@ -149,10 +149,13 @@ class SiteDirectory:
             )
 
     def identify_instance(self, request: web.Request) -> tuple[SiteRecord, str]:
-        """Return the site of an admitted request, and the instance that has sent it. Raises Refused 400."""
+        """Return the site of an admitted request, and the instance that has sent it. Raises Refused 400 or 401.
+
+        Call it again after reading the body: a site could hold a request open until it has been revoked.
+        """
         if not _INSTANCE.fullmatch(instance := request.headers.get(INSTANCE_HEADER, "")):
             raise build_refusal(400, "parameter", f"{INSTANCE_HEADER} must be 8 to 64 letters or digits")
-        return request[_SITE], instance
+        return self._identify_site(request), instance
 
     def authenticate_site(self, request: web.Request) -> SiteRecord:
         """Return the site of an admitted request. Raises Refused 409 unless its registered instance has sent it."""

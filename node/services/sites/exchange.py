@@ -40,7 +40,7 @@ from node.services.sites.directory import (
     build_revoked_error,
     require_caught_up,
 )
-from node.services.sites.records import SiteRecord
+from node.services.sites.records import MAX_SITES, SiteRecord
 from node.services.sites.settings import MAX_URLS, URLS
 from node.services.sites.sightings import Sighting, Sightings, sanitize_report
 
@@ -129,6 +129,7 @@ class SiteExchange:
             await asyncio.sleep(REFUSAL_DELAY)
             raise build_limit_error(site, "reports too often", wait)
         body = _decode_body(await read_body(request), SyncRequest)
+        site, _ = self._directory.identify_instance(request)
         if instance != site.instance:
             site = await self._register_instance(site, instance, body.previous, request)
         now, assigned = time.time(), {task.id for task in self._catalog.list_tasks(site)}
@@ -137,8 +138,14 @@ class SiteExchange:
             seen = replace(seen, reported_at=now, report=sanitize_report(body.report, assigned))
         self._sightings.add(seen)
         assignments, digest = self._catalog.choose_assignments(site, body.digest[:MAX_DIGEST_LENGTH])
-        urls = choose_urls(site, self._host, self._sightings)
-        return SyncAnswer(assignments=assignments, digest=digest, urls=urls, interval=self._directory.interval)
+        return SyncAnswer(
+            assignments=assignments,
+            digest=digest,
+            urls=choose_urls(site, self._host, self._sightings),
+            interval=self._directory.interval,
+            ended=self._catalog.find_ended_tasks(site, body.tasks[:MAX_SITES]),
+            at=now,
+        )
 
     async def _register_instance(
         self, site: SiteRecord, instance: str, previous: list[str], request: web.Request

@@ -9,7 +9,9 @@ import contextlib
 import ipaddress
 import ssl
 import tempfile
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from itertools import accumulate, zip_longest
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -26,13 +28,13 @@ from node.api.server import HttpServer
 from node.config.values import SITES_PORT
 from node.security.site_tokens import begin_certificate
 from node.service import ServiceHost
-from node.services.sites.records import Authorities, Authority, SiteRecords
+from node.services.sites.records import Authorities, Authority, SiteRecord, SiteRecords
 from node.services.sites.settings import URLS
 from state.storage.durable import replace_file
 
 PORT_FILE = "site-port"
-MAX_HOSTS = 500
-"""The most hosts in a certificate. Clients refuse one that is too large."""
+MAX_HOST_BYTES = 32 << 10
+"""The room for hosts in a certificate. OpenSSL refuses a certificate of more than 100 KiB."""
 
 log = get_logger(__name__)
 
@@ -117,10 +119,19 @@ class SiteListener:
 
     def _list_hosts(self) -> list[str]:
         if (records := self._sites.by_key) is not self._site_hosts[0]:
-            sites = sorted(records.values(), key=lambda site: (site.tenant != "default", site.created))
-            self._site_hosts = records, _extract_hosts([url for site in sites if not site.revoked for url in site.urls])
+            self._site_hosts = records, _list_site_hosts(records.values())
         own = _extract_hosts([self.url, *self._host.settings.get(URLS)])
-        return list(dict.fromkeys([*own, *self._site_hosts[1]]))[:MAX_HOSTS]
+        return list(dict.fromkeys([*own, *self._site_hosts[1]]))
+
+
+def _list_site_hosts(sites: Iterable[SiteRecord]) -> list[str]:
+    """List as many hosts as fit into a certificate. The tenants take turns, so that none can crowd out the others."""
+    urls = defaultdict[str, list[str]](list)
+    for site in sorted(sites, key=lambda site: site.created):
+        urls[site.tenant] += () if site.revoked else site.urls
+    hosts = [host for turn in zip_longest(*map(_extract_hosts, urls.values())) for host in turn if host]
+    sizes = accumulate(max(len(host), 16) + 4 for host in hosts)  # an IPv6 address has 16 bytes, and a header 4
+    return [host for host, size in zip(hosts, sizes, strict=True) if size <= MAX_HOST_BYTES]
 
 
 def _extract_hosts(urls: list[str]) -> list[str]:

@@ -79,6 +79,7 @@ def _format_time(seconds: float) -> str:
 
 
 def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str]:
+    yield from seen.report.warnings
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"
     if now - seen.refused_at < REFUSAL_LIFE and seen.refused_instance not in (site.instance, ""):

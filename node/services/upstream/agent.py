@@ -10,15 +10,17 @@ import math
 import random
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from structlog import get_logger
 
+from collect_node.plugin import Source
 from collect_node.schema.sites import (
     ENROLL_PATH,
     MAX_PREVIOUS_INSTANCES,
     SYNC_PATH,
+    Assignment,
     Backlog,
     EnrollAnswer,
     EnrollRequest,
@@ -36,6 +38,8 @@ from node.services.upstream.reports import explain_log_risk
 from node.services.upstream.state import Invitation, SiteState, save_state
 from node.services.upstream.tasks import AssignedTasks
 from node.source_slots import SourceReleases
+from node.spec.assignments import derive_local_name
+from node.spec.units import format_duration
 
 if TYPE_CHECKING:
     from node.services.upstream.forwarder import Forwarder
@@ -53,6 +57,18 @@ FULL_SECONDS = 25.0
 """The buffer counts as full for this long after collection has last waited for room."""
 RETENTION_INTERVAL = 300.0
 """Seconds between two questions to a source about how long it keeps its log."""
+MAX_CLOCK_ERROR = 300.0
+"""Seconds by which the clock of a site may be wrong without a warning."""
+MAX_URLS, MAX_DEPTH = 16, 64
+"""The most addresses that the main mesh may name, and the most levels of nesting in its answer."""
+_UNKNOWN = (
+    "the main mesh does not know the task {name}, perhaps because it was restored from a backup. The site has paused "
+    "the task, and keeps its buffer and replication slot. To continue, restore the task with `collect backup restore`"
+)
+_UNMATCHED = (
+    "the labels of the site no longer match the task {name}, but its buffer has messages that cannot be read again. "
+    "To deliver them, set the earlier labels"
+)
 _HALTS = ("site-revoked", "site-fenced", "site-unknown")
 
 
@@ -71,6 +87,7 @@ class UpstreamAgent:
         self._announced: object = None
         self._outage, self._answered_at = "", read_boottime()
         self._token_error = self._round_error = ""
+        self._clock_error = 0.0
         self._log_risks: dict[str, str] = {}
         """Local task -> what happens at its source because it does not collect."""
         self._retentions: dict[str, float | None] = {}
@@ -126,6 +143,7 @@ class UpstreamAgent:
             try:
                 await self._tasks.apply_assignments()
                 self._round_error = ""
+                self._forget_deleted_orphans()
                 await self._update_report()
             except Exception as error:  # the next round may succeed, and the link must stay up
                 if self._round_error != str(error):
@@ -133,6 +151,15 @@ class UpstreamAgent:
                 self._round_error = str(error)
             self._has_report.set()
             await _wait_for_event(self._round_due, ROUND_INTERVAL)
+
+    def _forget_deleted_orphans(self) -> None:
+        """Give up the kept assignments whose local task the owner of the site has deleted."""
+        state = self._state
+        existing = {task for task, local in state.tasks.items() if local.id in self._tasks.tasks}
+        if deleted := state.orphans.keys() - existing:
+            state.orphans = {task: reason for task, reason in state.orphans.items() if task in existing}
+            state.assignments = [assignment for assignment in state.assignments if assignment.task not in deleted]
+            self._save_state()
 
     async def _update_report(self) -> None:
         backlogs, before = await self.forwarder.read_backlogs(), self._report
@@ -142,7 +169,8 @@ class UpstreamAgent:
             report.backlog = backlogs.get(report.task) or Backlog()
             local = self._state.tasks.get(report.task)
             task = self._tasks.tasks.get(local.id) if local else None
-            is_held = self.is_buffer_full or self._state.halted or report.state == "refused"
+            is_stopped = report.state == "refused" or report.task in self._state.orphans
+            is_held = self.is_buffer_full or self._state.halted or is_stopped
             if (
                 task
                 and is_held
@@ -188,7 +216,7 @@ class UpstreamAgent:
             self._sync_due.clear()
             try:
                 interval = await self._sync_once()
-            except (Refused, OSError, msgspec.DecodeError) as error:
+            except Exception as error:  # no answer may stop the node, which also runs the tasks of its owner
                 self._record_outage(error)
                 wait = error.retry_after if isinstance(error, Refused) else None
                 await asyncio.sleep((wait or 0) + backoff * random.uniform(0.5, 1))
@@ -213,15 +241,17 @@ class UpstreamAgent:
             if state.invitation is not None:
                 await self._enroll(state.invitation)
             headers = build_site_headers(state.credential, self._instance)
-            report = msgspec.structs.replace(self._report, at=time.time())
-            request = SyncRequest(report=report, previous=self._previous, digest=state.digest)
+            report = msgspec.structs.replace(self._report, at=time.time(), warnings=[*self._list_shared_warnings()])
+            tasks = [assignment.task for assignment in state.assignments]
+            request = SyncRequest(report=report, previous=self._previous, digest=state.digest, tasks=tasks)
             try:
                 body = await self._link.post_json(SYNC_PATH, request, headers)
             except Refused as refused:
                 if refused.problem.type.endswith(_HALTS):
                     self._halt_site(str(refused))
                 raise
-            answer = msgspec.json.decode(body, type=SyncAnswer)
+            answer = decode_answer(body)
+            self._clock_error = 0.0 if answer.at is None else time.time() - answer.at
             self._store_answer(answer)
             if self._outage or self._link.headers is None:
                 log.info("connected to the main mesh", site=state.name, url=self._link.url)
@@ -245,7 +275,7 @@ class UpstreamAgent:
                 state.invitation = None
                 return
             raise
-        state.credential, state.invitation, state.urls = invitation.credential, None, answer.urls
+        state.credential, state.invitation, state.urls = invitation.credential, None, answer.urls[:MAX_URLS]
         state.tokens.append(hash_credential(invitation.token))
         self._token_error = ""
         self._save_state()
@@ -261,17 +291,50 @@ class UpstreamAgent:
             self._save_state()
 
     def _store_answer(self, answer: SyncAnswer) -> None:
-        state = self._state
-        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": answer.urls or state.urls}
-        if answer.assignments is not None:
-            changes |= {"assignments": answer.assignments, "digest": answer.digest}
+        state, listed = self._state, answer.assignments
+        urls = answer.urls[:MAX_URLS] or state.urls
+        changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls}
+        if listed is None:
+            listed = [assignment for assignment in state.assignments if assignment.task not in state.orphans]
+        else:
+            changes["digest"] = answer.digest
+        ids = {assignment.task for assignment in listed}
+        missing = [msgspec.structs.replace(at, paused=True) for at in state.assignments if at.task not in ids]
+        orphans = {at.task: reason for at in missing if (reason := self._explain_orphan(at, answer.ended.get(at.task)))}
+        changes |= {"assignments": [*listed, *(at for at in missing if at.task in orphans)], "orphans": orphans}
         if any(getattr(state, name) != value for name, value in changes.items()):
             save_state(self._host.data, self._host.secrets.cipher, msgspec.structs.replace(state, **changes))
             for name, value in changes.items():
                 setattr(state, name, value)
             self._round_due.set()
 
+    def _explain_orphan(self, assignment: Assignment, ending: str | None) -> str:
+        """Say why the site keeps a task that the main mesh does not list; "" if it can be removed."""
+        local, name = self._state.tasks.get(assignment.task), derive_local_name(assignment)
+        if local is None or ending == "deleted":
+            return ""
+        if ending is not None:
+            source = self._host.registry.find_source(local.applied.spec["source"]["plugin"]) or Source
+            reports = (report for report in self._report.tasks if report.task == assignment.task)
+            if source.replayable or any(at.state == "paused" and not at.backlog.records for at in reports):
+                return ""
+        discard = f"To discard it instead, run `collect task delete {name} --tenant upstream` at the site"
+        return f"{(_UNMATCHED if ending else _UNKNOWN).format(name=name)}. {discard}"
+
     # ---- what the site's owner sees
+
+    def _list_shared_warnings(self) -> Iterator[str]:
+        """List the warnings that the main mesh sees too."""
+        if self._round_error:
+            yield f"the tasks of the main mesh cannot be applied: {self._round_error}"
+        if abs(error := self._clock_error) > MAX_CLOCK_ERROR:
+            how = f"{format_duration(round(abs(error) / 60) * 60)} {'ahead of' if error > 0 else 'behind'}"
+            yield f"the clock of the site is {how} the main mesh, so its schedules run at the wrong times; correct it"
+        if any((at.backlog.current_at or 0) > time.time() + MAX_CLOCK_ERROR for at in self._report.tasks):
+            effect = "so a schedule waits until its last run is in the past; until then, use `collect run`"
+            yield f"the clock of the site was set back, {effect}"
+        yield from self._state.orphans.values()
+        yield from self._tasks.leftovers.values()
 
     def list_warnings(self) -> Iterator[str]:
         state = self._state
@@ -284,12 +347,10 @@ class UpstreamAgent:
         if self.is_buffer_full:
             remedy = "restore the delivery to the main mesh, or raise upstream.buffer_size"
             yield f"the buffer of this site is full, so collection waits and nothing is dropped; {remedy}"
-        if self._round_error:
-            yield f"the tasks of the main mesh cannot be applied: {self._round_error}"
+        yield from self._list_shared_warnings()
         for task in self._tasks.tasks.values():
             if risk := self._log_risks.get(task.id):
                 yield f"the task {task.name} does not collect, and {risk}"
-        yield from self._tasks.leftovers.values()
         names = {assignment.task: assignment.name or assignment.task for assignment in state.assignments}
         for report in self._report.tasks:
             name = names.get(report.task, report.task)
@@ -297,6 +358,26 @@ class UpstreamAgent:
                 yield f"this site does not run the task {name} of the main mesh: {report.error}"
             if report.backlog.blocked:
                 yield f"the task {name} cannot deliver to the main mesh: {report.backlog.error}"
+
+
+def decode_answer(body: bytes) -> SyncAnswer:
+    """Raises DecodeError, also for an answer that the site could not store and read again."""
+    try:
+        answer = msgspec.json.decode(body, type=SyncAnswer)
+        msgspec.msgpack.encode(answer)
+    except (RecursionError, OverflowError, UnicodeError) as error:
+        raise msgspec.DecodeError(str(error)) from None
+    level: list[Any] = [assignment.spec for assignment in answer.assignments or ()]
+    for _ in range(MAX_DEPTH):
+        level = [
+            item
+            for at in level
+            if isinstance(at, dict | list)
+            for item in (at.values() if isinstance(at, dict) else at)
+        ]
+    if level:
+        raise msgspec.DecodeError(f"a task is nested more than {MAX_DEPTH} levels deep")
+    return answer
 
 
 def _summarize_report(report: TaskReport) -> object:

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 from msgspec.structs import replace
 from structlog import get_logger
 
-from collect_node.plugin import Permanent, Source
+from collect_node.plugin import Source
 from collect_node.schema.sites import Assignment, Backlog
 from node.calls import handles
 from node.core.protocol.jobs import DeadLetter, JobKey
@@ -169,12 +169,18 @@ class Forwarder:
     async def _open_shard(self, call: calls.OpenBuffer) -> tuple[calls.ShardState, int]:
         shard, key = call.shard, (call.shard.task, call.shard.stream)
         buffer, assignment = self._authorize_shard(shard)
+        discarded = 0
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
+            discarded = buffer.logs[key].records
             await self._remove_log(buffer, key)
         refreshes = sum(count for name, count in assignment.stream_refreshes.items() if matches_stream(name, key[1]))
         definition, before = (assignment.created_ms, *shard.definition, refreshes), buffer.logs.get(key)
         try:
-            return await self._call_buffer(buffer.open_shard, call, definition, accepts=assignment.accepts), self._limit
+            state = await self._call_buffer(buffer.open_shard, call, definition, accepts=assignment.accepts)
+            if discarded:
+                notice = f"the task was created again, so the site has discarded {discarded:,} undelivered records"
+                await self._call_buffer(buffer.update_log, key, notice=notice, notice_at=time.time())
+            return state, self._limit
         finally:
             self._has_new_log.set()
             if before and before.local_generation != shard.generation and key in self._deliveries:
@@ -229,9 +235,9 @@ class Forwarder:
             delivery.wake.clear()
             try:
                 wait, delivery.failure, delay = await self._deliver_log(buffer, delivery), None, FIRST_DELAY
-            except (DeliveryFailed, Refused, ConnectionError, Permanent) as error:
+            except Exception as error:  # no answer may stop the node, which also runs the tasks of its owner
                 failure = _describe_failure(error)
-                if str(failure) != str(delivery.failure) and failure.code != "link":
+                if str(failure) != str(delivery.failure) and (failure.code != "link" or delivery.failure is None):
                     logger.warning("a delivery failed", task=delivery.key[0], stream=delivery.key[1], error=str(error))
                 delivery.failure, delay = failure, MAX_DELAY if failure.blocked else min(MAX_DELAY, delay * 2)
                 wait = max(delay * random.uniform(0.5, 1), getattr(error, "retry_after", None) or 0)
@@ -397,7 +403,10 @@ async def _iter_check_frames(log: Log) -> AsyncIterator[bytes]:
 def _describe_failure(error: Exception) -> DeliveryFailed:
     if isinstance(error, DeliveryFailed):
         return error
-    is_link = isinstance(error, ConnectionError) or (isinstance(error, Refused) and error.problem.status in (401, 409))
+    if isinstance(error, ConnectionError):
+        # The main mesh chooses the addresses, so the text would let it scan the network of the site.
+        return DeliveryFailed("the link to the main mesh has failed; the log of the site has the reason", "link")
+    is_link = isinstance(error, Refused) and error.problem.status in (401, 409)
     return DeliveryFailed(str(error), "link" if is_link else "delivery")
 
 

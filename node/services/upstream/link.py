@@ -198,7 +198,8 @@ def _explain_failure(error: Exception) -> str:
             return f"the proxy answers HTTP {status} ({remedy})"
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
             reason = getattr(cause, "verify_message", "it is not valid")
-            return f"its certificate is not trusted ({reason}); check the address, or set upstream.ca_file"
+            rebuilt = "If the main mesh was rebuilt, run `collect backup restore --settings` there"
+            return f"its certificate is not trusted ({reason}); check the address, or set upstream.ca_file. {rebuilt}"
         case aiohttp.ClientSSLError():
             return "it does not answer with TLS"
         case aiohttp.ClientConnectorError():

@@ -32,6 +32,8 @@ _MISSING_NAME = re.compile(
 )
 _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 """The path of a request may contain a cursor, or a field of a parent record."""
+_QUOTED = re.compile(r'".*"', re.DOTALL)
+"""A query can make the database quote a value as if it were a name, for example with `card::regclass`."""
 _CAUSES = {
     "dead-letters": "too many records were rejected",
     "field": "a field is missing or has an unusable value",
@@ -51,6 +53,9 @@ def redact_error(task: Task, code: str, text: str) -> str:
     """Return what the main mesh may learn of an error."""
     spec = msgspec.json.encode(task.spec).decode()
     if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
+        if code == "source-missing" and task.spec["source"].get("query"):
+            known = f"{spec} {task.spec['source']['query']}".lower()
+            text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
         return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
     details = list(dict.fromkeys(_PHRASES.findall(text)))
     if (missing := _MISSING_NAME.search(text)) and re.search(rf"\b{missing['name']}\b", spec):

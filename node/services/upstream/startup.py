@@ -57,9 +57,10 @@ def accept_token(state: SiteState, text: str) -> None:
         return
     if state.credential and (token.name, token.authority) != (state.name, state.authority):
         other = f"the site {token.name}" if token.name != state.name else "another main mesh"
+        rebuilt = ". If the main mesh was rebuilt, run `collect backup restore --settings` there"
         raise CannotStart(
             f"this data directory belongs to the site {state.name}, but the token is for {other}. Use another "
-            "--data-dir, or start without --upstream"
+            f"--data-dir, or start without --upstream{rebuilt if token.name == state.name else ''}"
         )
     state.name, state.authority, state.token_urls = token.name, token.authority, list(token.urls)
     state.invitation = Invitation(text, generate_credential(token.name))

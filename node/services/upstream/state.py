@@ -44,6 +44,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     - `halted`: why the main mesh refuses this site. It collects nothing meanwhile.
     - `tasks`: by their ids in the main mesh.
     - `removed`: tasks whose replication slots may still exist, by their local ids.
+    - `orphans`: the `assignments` that the main mesh no longer lists, but that are kept, each with the reason.
     """
 
     name: str = ""
@@ -59,6 +60,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     assignments: list[Assignment] = []
     tasks: dict[str, LocalTask] = {}
     removed: dict[str, Task] = {}
+    orphans: dict[str, str] = {}
 
 
 def load_state(data: Path, cipher: Cipher) -> SiteState:

@@ -1,7 +1,8 @@
 """Makes the local tasks of a site match its assignments.
 
 Each command has an idempotency key that follows from the assignment, and is noted in the state afterwards. So a command
-takes effect once, even if the site stops in between.
+takes effect once, even if the site stops in between. The key then changes, because the numbers in an assignment can
+repeat after the main mesh was restored from a backup.
 """
 
 import asyncio
@@ -41,6 +42,10 @@ RELEASE_INTERVAL, RELEASE_PATIENCE = 30.0, 30 * 86_400.0
 """Seconds between two attempts to drop a replication slot, and until the last one."""
 _NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
+_WITHDRAWN = (
+    "the task ran here before, but the setup of the site has changed, for example by a start without "
+    "--allow-connection. The task is paused, keeps its position and its buffer, and continues once this is corrected"
+)
 
 
 def _hash_definition(assignment: Assignment) -> str:
@@ -80,6 +85,9 @@ class AssignedTasks:
                     await self._apply_assignment(assignment, checked[task])
                 except Refused as refused:
                     refusals[task] = str(refused)
+            for task in refusals.keys() & self._state.tasks.keys():
+                if isinstance(checked[task], str) and assignments[task].spec == self._state.tasks[task].applied.spec:
+                    refusals[task] = f"{_WITHDRAWN}: {refusals[task]}"
             self.refusals = refusals
 
     async def _read_tasks(self) -> None:
@@ -199,13 +207,17 @@ class AssignedTasks:
         else:
             await self._change_task(local, "restart", f"{assignment.generation}/{digest}", spec=checked.data)
             applied = replace(applied, stream_refreshes=assignment.stream_refreshes, runs=assignment.runs)
-        local.applied = replace(
+        self._note_applied(
+            local,
             assignment,
             stream_refreshes=applied.stream_refreshes,
             runs=applied.runs,
             retries=applied.retries,
             replays=applied.replays,
         )
+
+    def _note_applied(self, local: LocalTask, assignment: Assignment, **changes: Any) -> None:
+        local.applied, local.nonce = replace(assignment, **changes), secrets.token_hex(8)
         self._save()
 
     async def _set_paused(self, local: LocalTask, *, paused: bool) -> None:
@@ -224,8 +236,7 @@ class AssignedTasks:
         for stream, number in assignment.stream_refreshes.items():
             if number != (known := local.applied.stream_refreshes).get(stream):
                 await self._run_command(local, "restart", f"{stream}/{number}", streams=[stream])
-                local.applied = replace(local.applied, stream_refreshes=known | {stream: number})
-                self._save()
+                self._note_applied(local, local.applied, stream_refreshes=known | {stream: number})
         is_following = self.find_source(local.id).captures_changes and self.tasks[local.id].state == "running"
         commands: dict[str, tuple[str, dict[str, Any]]] = {
             "retries": ("retry", {}),
@@ -236,8 +247,7 @@ class AssignedTasks:
             if (number := getattr(assignment, counter)) != getattr(local.applied, counter):
                 if number > getattr(local.applied, counter) and not (action == "run" and is_following):
                     await self._run_command(local, action, f"{counter}/{number}", **options)
-                local.applied = replace(local.applied, **{counter: number})
-                self._save()
+                self._note_applied(local, local.applied, **{counter: number})
 
     async def _run_command(self, local: LocalTask, action: str, key: str, **options: Any) -> None:
         """Carry out a command, or note why it can never be carried out."""

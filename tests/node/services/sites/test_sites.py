@@ -24,6 +24,7 @@ from node.security.site_tokens import (
     AUTHORITY_NAME,
     begin_certificate,
     build_client_context,
+    build_site_headers,
     generate_instance,
     parse_site_token,
 )
@@ -79,6 +80,35 @@ async def test_certificate_names_the_hosts_that_sites_dial(client: AsyncClient) 
         await client.add_site("plain", urls=["http://example.com"])
 
 
+async def test_many_long_hosts_do_not_spoil_the_certificate(tmp_path: Path) -> None:
+    with closing(RunningNode(tmp_path)) as main:
+        async with AsyncClient(main.url) as client:
+            for number in range(32):
+                urls = [f"https://{'.'.join(['x' * 55] * 4)}.n{number}-{index}.com" for index in range(16)]
+                await client.add_site(f"long-{number}", urls=urls)
+            assert (await SiteCaller((await client.add_site("berlin")).token).enroll())[0] == 200
+
+
+@pytest.mark.parametrize("path", [SYNC_PATH, "/v1/site/deliveries?task={}"], ids=["sync", "delivery"])
+async def test_revocation_ends_a_request_that_was_held_open(client: AsyncClient, path: str) -> None:
+    name = f"held-{len(path)}"
+    site, task = await join_site(client, name, kind=name), await client.submit_task(build_task(name, {"kind": name}))
+    await site.wait_for_assignment(name)
+
+    async def send_slowly() -> AsyncIterator[bytes]:
+        yield b"{"
+        await client.get_site(name)
+        await client.revoke_site(name)
+        yield b"}"
+
+    url, headers = site.url + path.format(task.id), build_site_headers(site.credential, site.instance)
+    async with (
+        aiohttp.ClientSession() as session,
+        session.post(url, data=send_slowly(), headers=headers, ssl=site.context) as response,
+    ):
+        assert response.status == 401
+
+
 async def test_operator_may_use_an_own_certificate(tmp_path: Path) -> None:
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     private, name = Ed25519PrivateKey.generate(), x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
@@ -106,6 +136,13 @@ async def test_tenant_sees_only_its_sites_and_they_get_only_its_tasks(client: As
         assert [other.name for other in await north.list_sites()] == ["oslo"]
         with pytest.raises(ProblemError, match="no site"):
             await north.revoke_site("not-north")
+        for request in (north.get_site("not-north"), north.relabel_site("not-north", {"a": "b"})):
+            with pytest.raises(ProblemError, match="no site"):
+                await request
+        with pytest.raises(ProblemError, match="no task"):
+            await north.list_sites(task="for-default")
+        with pytest.raises(ProblemError, match="no site"):
+            await north.control_task("for-north", "pause", site="not-north")
         with pytest.raises(ProblemError, match="taken"):
             await north.add_site("not-north", replace=True)
 

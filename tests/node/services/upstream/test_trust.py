@@ -3,16 +3,18 @@
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionSpec
-from collect_node.schema.sites import Assignment, SinkTraits
+from collect_node.schema.sites import Assignment, SinkTraits, SyncAnswer
 from collect_node.schema.spec import PlacementSpec
 from node.config.config import load_config
 from node.execution.sandbox import AssignmentRules
 from node.remote.traits import build_buffer_table
 from node.security.site_tokens import SiteToken
+from node.services.upstream.agent import decode_answer
 from node.services.upstream.startup import build_policy, prepare_site
 from node.spec.assignments import check_assignment
 from node.spec.check import CheckedSpec, SpecChecker
@@ -25,6 +27,8 @@ from plugins.registry import Registry
 REGISTRY = Registry.from_entry_points()
 TOKEN = SiteToken(name="berlin", secret=b"s", authority=b"a", urls=()).to_text()
 URLS = {"till": "postgresql://u:p@10.0.0.1/till", "api": "https://t@shop.lan/v1", "payroll": "mysql://u@10.0.0.2/pay"}
+URLS["file"] = "sqlite:till.db"
+CRAWL = {"plugin": "crawl", "urls": ["https://example.com/"], "fields": {"a": "a"}}
 CONTEXT = SpecContext(
     roots={"default": False, "exports": False},
     secrets=frozenset({"SALT", "ADMIN", "upstream.KEY"}),
@@ -35,7 +39,7 @@ CONTEXT = SpecContext(
         for name, url in URLS.items()
     },
 )
-GRANTS = {"CONNECTIONS": "till,api", "ROOTS": "exports", "SECRETS": "SALT", "PROGRAMS": "orders", "TOKEN": TOKEN}
+GRANTS = {"CONNECTIONS": "till,api,file", "ROOTS": "exports", "SECRETS": "SALT", "PROGRAMS": "orders", "TOKEN": TOKEN}
 TILL = {"connection": "till", "table": "sales"}
 
 
@@ -61,7 +65,8 @@ def mask_with(secret: str) -> dict[str, Any]:
     "spec",
     [
         {"source": TILL, "tenant": "default", "isolated": False, "on_partition": "pause"},
-        {"source": {"connection": "api", "url": "orders"}},
+        {"source": {"connection": "api", "url": "orders", "params": {"payment_method": "card"}}},
+        {"source": {"connection": "file", "table": "sales"}},
         {"source": {"plugin": "csv", "path": "exports:*.csv"}},
         {"source": {"plugin": "exec", "program": "orders"}},
         mask_with("SALT"),
@@ -84,6 +89,11 @@ def test_accepts_what_the_owner_has_listed(spec: dict[str, Any], tmp_path: Path)
         ({"source": {"connection": "api", "headers": {"Host": "evil.example.com"}}}, "not that of its connection"),
         ({"source": {"connection": "api", "method": "POST"}}, "only GET"),
         ({"source": {"connection": "api", "headers": {"X-HTTP-Method-Override": "DELETE"}}}, "only GET"),
+        ({"source": {"connection": "api", "url": "orders?%5Fmethod=DELETE"}}, "only GET"),
+        ({"source": {"connection": "api", "plugin": "feed", "headers": {"X-HTTP-Method": "DELETE"}}}, "only GET"),
+        ({"source": {"connection": "file", "plugin": "lines"}}, "/source"),
+        ({"source": {"connection": "file", "plugin": "iceberg"}}, "/source"),
+        ({"source": CRAWL | {"download": {"fields": ["a"], "path": "exports:bin"}}}, "read-only"),
         ({"source": {"plugin": "http", "url": "http://127.0.0.1:8700/v1/tasks"}}, "allows no addresses"),
         ({"source": {"plugin": "csv", "path": "private.csv"}}, "does not allow the root"),
         ({"source": {"plugin": "exec", "program": "backup"}}, "does not allow the program"),
@@ -96,6 +106,14 @@ def test_refuses_everything_else(spec: dict[str, Any], reason: str, tmp_path: Pa
     with pytest.raises(InvalidSpec) as error:
         check(spec, tmp_path)
     assert reason in repr(error.value.items)
+
+
+@pytest.mark.parametrize("value", [b"[" * 100 + b"]" * 100, b"[" * 99_999, b"9" * 30, b'"\xff"'], ids=range(4))
+def test_refuses_an_answer_that_it_could_not_store(value: bytes) -> None:
+    body = msgspec.json.encode(SyncAnswer(assignments=[build_assignment({"source": "VALUE"})]))
+    assert decode_answer(body).assignments
+    with pytest.raises(msgspec.DecodeError):
+        decode_answer(body.replace(b'"VALUE"', value))
 
 
 def test_no_other_task_may_use_the_buffer() -> None:
