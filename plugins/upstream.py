@@ -11,10 +11,11 @@ from collect_node.plugin import PluginOptions, Sink
 
 BUFFER_PREFIX = "upstream:"
 MODES = frozenset({"append", "replace", "upsert"})
-FLAGS = ("mirrors_changes", "stages_runs", "upserts_by_default")
+FLAGS = ("mirrors_changes", "stages_runs", "typed", "upserts_by_default")
 """Attributes of `Sink`."""
-FLUSHES = "flushes"
-"""The sink overrides `Sink.flush`."""
+FLUSHES, DELETES, WRITES_FILES = "flushes", "deletes", "writes_files"
+"""The sink overrides `Sink.flush`; its option `on_delete` removes or marks rows; it has `Sink.locate_output`."""
+ALL_FLAGS = (*FLAGS, FLUSHES, DELETES, WRITES_FILES)
 
 
 class UpstreamOptions(PluginOptions, kw_only=True):
@@ -28,16 +29,21 @@ class UpstreamOptions(PluginOptions, kw_only=True):
 class UpstreamSink(Sink[UpstreamOptions]):
     """A sink of the main mesh."""
 
-    typed = separates_streams = routes_changes = True
+    separates_streams = routes_changes = True
 
 
 async def _skip_flush(*_: object) -> None:
     """Do nothing: the class only shows that the method exists."""
 
 
+def parse_traits(name: str) -> set[str]:
+    """Return the traits that the name of a stand-in lists. Any other plugin has none."""
+    return set(name.removeprefix(BUFFER_PREFIX).split("+")) if name.startswith(BUFFER_PREFIX) else set()
+
+
 @functools.lru_cache(maxsize=64)
 def build_buffer_class(name: str) -> type[Sink]:
     """Return the class with the traits that the name lists. It is never instantiated."""
-    traits = set(name.removeprefix(BUFFER_PREFIX).split("+"))
+    traits = parse_traits(name)
     members = {"modes": MODES & traits, **{flag: flag in traits for flag in FLAGS}}
     return type(UpstreamSink.__name__, (UpstreamSink,), members | ({"flush": _skip_flush} if FLUSHES in traits else {}))

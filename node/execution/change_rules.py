@@ -12,6 +12,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from plugins.registry import PluginRegistry
+from plugins.upstream import WRITES_FILES, parse_traits
 
 FILE_COMMIT_SECONDS = 5.0
 """The time between two commits of a history in files. Each writes a file for each table that has changed."""
@@ -55,7 +56,8 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     flushes = mirrors and all(sink.flush is not Sink.flush for sink in sinks)
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
     files = [locate_change_sink(spec, table, registry) for table in spec.sink if _writes_files(table, registry)]
-    keeps_files = bool(files) and not spec.expect.consumed
+    sends_files = any(WRITES_FILES in parse_traits(table["plugin"]) for table in spec.sink)  # in the main mesh
+    keeps_files = bool(files or sends_files) and not spec.expect.consumed
 
     @functools.cache
     def get_rules(name: str) -> TableRules:
@@ -77,5 +79,5 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         named_tables=frozenset(name for name in spec.streams if not streams.is_stream_pattern(name)),
         get_rules=get_rules,
         commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,
-        interleaves_tables=not any(map(streams.has_placeholder, files)),
+        interleaves_tables=spec.combine_streams if sends_files else not any(map(streams.has_placeholder, files)),
     )

@@ -328,8 +328,11 @@ class JobRun:
             if sink.verifiable:
                 await verify_sink(self.plugins, index, sink)
                 await require_shards(self.plugins, index, sink, self._digest_positions())
-            elif isinstance(sink, BufferSink) and (lost := await sink.list_lost_shards(self._digest_positions())):
-                raise ShardsLost(lost)
+            elif isinstance(sink, BufferSink):
+                if not (reported := self._digest_positions()):  # without shards, nothing has begun the run
+                    await sink.open(self.plugins.build_sink_context(index, shard="0"))
+                elif lost := await sink.list_lost_shards(reported):
+                    raise ShardsLost(lost)
 
     def _digest_positions(self) -> dict[str, int]:
         """Map each finished shard to the digest of its last position."""

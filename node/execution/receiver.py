@@ -23,6 +23,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
+from collect_node.plurals import format_count
 from node.execution.dead_letters import DeadLetters
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
@@ -298,8 +299,8 @@ class _ReceivedRun:
 
     def _report_notices(self) -> None:
         if notices := self._plugins.take_notices():
-            changed = [f"{reason} ({count:,} values)" for reason, (count, *_) in notices.changed.items()]
-            for text in (*notices.warnings, *changed):
+            changed = [f"{reason} ({format_count(count, 'value')})" for reason, (count, *_) in notices.changed.items()]
+            if text := "; ".join((*notices.warnings, *changed)):  # a site keeps only the last notice of a stream
                 self._session.send(wire.SinkNotice(text))
 
     async def publish(self, publish: wire.Publish) -> None:

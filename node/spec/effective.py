@@ -9,6 +9,7 @@ from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.option_decoding import build_converter
 from plugins.option_renames import has_renames, to_current_spelling
+from plugins.upstream import DELETES, parse_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, SubmitPart
 from state.merge import DesiredState
@@ -188,6 +189,12 @@ def get_placement(spec: TaskSpec, table: PluginTable) -> PlacementSpec:
 
 def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
+
+
+def deletes_rows(sink: PluginTable) -> bool:
+    """Check whether an upsert removes or marks the rows that the source no longer has."""
+    on_delete = sink.get("on_delete", sink.get("gone"))  # a stored spec may have the old spelling
+    return on_delete not in (None, "keep") or DELETES in parse_traits(sink["plugin"])
 
 
 def to_legacy_form(spec: TaskSpec) -> TaskSpec:

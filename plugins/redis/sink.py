@@ -98,6 +98,8 @@ class RedisSink(Sink[RedisSinkOptions]):
         self._checkpoint_key = self._build_state_key(context.task, context.run, context.shard)
         async with self._connection as redis:
             checkpoint: Any = await redis.hgetall(self._checkpoint_key)
+            self._head_key = self._build_state_key(context.task, "head")
+            self._previous_key: Any = await redis.get(self._head_key) if self.context.site else None
         self._records = int(checkpoint.get(b"records", 0))
         position, max_cursor = (msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high"))
         return Checkpoint(position, self._records, max_cursor)
@@ -226,13 +228,22 @@ class RedisSink(Sink[RedisSinkOptions]):
                 "high": encode_position(max_cursor),
             }
             pipeline.hset(self._checkpoint_key, mapping=checkpoint)
-            pipeline.expire(self._checkpoint_key, CHECKPOINT_TTL)
+            self._queue_expiry(pipeline)
             try:
                 await pipeline.execute()
             except WatchError:
                 moved: Any = await redis.hget(self._checkpoint_key, "position")
                 raise PositionMoved(msgspec.json.decode(moved or b"null")) from None
         self._records = total
+
+    def _queue_expiry(self, pipeline: "Pipeline") -> None:
+        """The newest position of a site never expires: its next delivery continues from it, however late that is."""
+        if not self.context.site:
+            pipeline.expire(self._checkpoint_key, CHECKPOINT_TTL)
+        elif self._previous_key != self._checkpoint_key.encode():
+            pipeline.set(self._head_key, self._checkpoint_key)
+            if self._previous_key:
+                pipeline.expire(self._previous_key, CHECKPOINT_TTL)
 
     def _queue_writes(self, pipeline: "Pipeline", writes: list[Any]) -> None:
         if self.options.list is not None:

@@ -30,7 +30,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
-from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
+from node.spec.effective import EffectiveSpec, compute_lower_bound, deletes_rows, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
 from state.coverage import find_gaps
@@ -131,8 +131,7 @@ def _compute_min_records(task: LiveTask) -> int:
     spec = task.effective.spec
     if spec.expect.records is not None:
         return spec.expect.records
-    # A stored spec has the option `on_delete` in its old spelling.
-    only_adds = all(sink.get("mode") in ADDITIVE_MODES and sink.get("gone", "keep") == "keep" for sink in spec.sink)
+    only_adds = all(sink.get("mode") in ADDITIVE_MODES and not deletes_rows(sink) for sink in spec.sink)
     if spec.mode != "full" or only_adds:
         return 0
     bulk_outcome = task.group.find_outcome(task.id.group_index)  # the outcome of a small first run

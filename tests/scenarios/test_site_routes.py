@@ -1,0 +1,197 @@
+"""A task at sites gives the same result as on one node, whatever its source and sink. All tests share two sites."""
+
+import asyncio
+import contextlib
+import csv
+import itertools
+import json
+import uuid
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+from redis import Redis
+
+from collect_node.plugin import Record
+from collect_node.schema.tasks import Task
+from tests.plugins.lakes.formats import read_delta
+from tests.scenarios.mesh import wait_until
+from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
+
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
+INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id"}}
+TIMEOUT = 180
+_ids = itertools.count(1)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def mesh(tmp_path_factory: pytest.TempPathFactory, redis: str) -> AsyncIterator[SiteMesh]:
+    async with start_site_mesh(tmp_path_factory.mktemp("routes")) as started:
+        connections = {"till": "sqlite:default:till.db", "queue": redis}
+        for name in ("berlin", "paris"):
+            await started.start_site(name, {"city": name}, connections, roots=["default"])
+        yield started
+
+
+async def find_local_task(site: SiteNode, name: str) -> Task | None:
+    async with site.open_client() as client:
+        return next(iter([task async for task in client.iter_tasks() if task.name == name]), None)
+
+
+async def wait_for_run(site: SiteNode, name: str, before: Task | None = None) -> Task:
+    """Wait until a run that is newer than that of `before` has ended at the site itself."""
+
+    async def fetch_if_ended() -> Task | None:
+        task = await find_local_task(site, name)
+        is_new = task and task.run and not (before and before.run and before.run.id == task.run.id)
+        return task if task and is_new and task.state in ("succeeded", "failed") else None
+
+    return await wait_until(fetch_if_ended, f"a run of {name} at {site.name}", TIMEOUT, 0.2)
+
+
+async def run_at_site(site: SiteNode, name: str) -> Task:
+    """Run the task once more. This needs no link."""
+    before = await wait_for_run(site, name)
+    async with site.open_client() as client:
+        await client.control_task(before.id, "run", tenant="upstream")
+    return await wait_for_run(site, name, before)
+
+
+async def wait_for_rows(mesh: SiteMesh, read: Callable[[], Iterable[Record]], rows: Iterable[tuple[str, int]]) -> None:
+    """Wait until the copy has exactly these pairs of site and id."""
+    expected, seen = Counter(rows), Counter[tuple[str, int]]()
+
+    async def is_equal() -> bool:
+        nonlocal seen
+        with contextlib.suppress(FileNotFoundError):  # a run has just replaced the file
+            seen = Counter((row["_site"], int(row["id"])) for row in await asyncio.to_thread(read))
+        return seen == expected
+
+    try:
+        await wait_until(is_equal, "the expected rows", TIMEOUT, 0.2)
+    except AssertionError:
+        raise AssertionError(f"{seen} instead of {expected}: {await mesh.client.list_sites()}") from None
+
+
+def create_table(sites: Iterable[SiteNode], table: str) -> dict[str, Any]:
+    """Return the source that reads the new table."""
+    for site in sites:
+        run_sql(site.root / "till.db", f"CREATE TABLE {table} (id INTEGER PRIMARY KEY)")
+    return {"plugin": "sql", "connection": "till", "table": table}
+
+
+def insert_rows(site: SiteNode, table: str) -> list[tuple[str, int]]:
+    rows = [(site.name, next(_ids)) for _ in range(2)]
+    run_sql(site.root / "till.db", f"INSERT INTO {table} VALUES (?), (?)", *(number for _, number in rows))
+    return rows
+
+
+def read_sqlite(file: Path) -> list[Record]:
+    return [{"_site": site, "id": number} for site, number in run_sql(file, "SELECT _site, id FROM t")]
+
+
+def read_jsonl(folder: Path) -> list[Record]:
+    return [json.loads(line) for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
+
+
+async def test_sinks_continue_after_runs_without_records(mesh: SiteMesh, redis: str) -> None:
+    root, key, source = mesh.main.root, uuid.uuid4().hex, create_table(mesh.sites, "sales")
+
+    def read_csv() -> list[Record]:
+        return [row for file in root.glob("csv/*/*.csv") for row in csv.DictReader(file.read_text().splitlines())]
+
+    def read_list() -> list[Record]:
+        with Redis.from_url(redis) as client:
+            elements: Any = client.lrange(key, 0, -1)
+            return [*map(json.loads, elements)]
+
+    await mesh.client.add_connection("lists", redis)
+    sinks: dict[str, tuple[dict[str, Any], Callable[[], list[Record]]]] = {
+        "csv": ({"plugin": "csv", "path": "csv"}, read_csv),
+        "delta": ({"plugin": "delta", "path": "delta", "mode": "append"}, lambda: read_delta(root, "delta").to_pylist()),
+        "redis": ({"plugin": "redis", "connection": "lists", "list": key}, read_list),
+    }
+    tables = {name: table for name, (table, _) in sinks.items()}
+    await mesh.client.submit({"name": "sales", "sites": {}, "source": source, "sinks": tables, **INCREMENTAL})
+    rows = list[tuple[str, int]]()
+    for busy in (mesh.sites[:1], mesh.sites[1:], mesh.sites):
+        for site, name in itertools.product(mesh.sites, sinks):
+            await wait_for_run(site, f"sales.{name}")
+        rows += [row for site in busy for row in insert_rows(site, "sales")]
+        await asyncio.gather(*(run_at_site(site, f"sales.{name}") for site in mesh.sites for name in sinks))
+        for _, read in sinks.values():
+            await wait_for_rows(mesh, read, rows)
+        with Redis.from_url(redis) as client:  # as if 30 days had passed
+            states: Any = client.keys(f"_collect:*:{key}")
+            client.delete("none", *(state for state in states if client.ttl(state) != -1))
+
+
+async def test_a_range_without_gaps_is_published(mesh: SiteMesh) -> None:
+    site, file = mesh.sites[0], mesh.main.root / "range.db"
+    source, rows = create_table([site], "ranges"), insert_rows(site, "ranges")
+    sink = {"plugin": "sqlite", "path": file.name, "table": "t"}
+    spec = {"name": "range", "sites": {"city": site.name}, "source": source, "sink": sink, "mode": "range"}
+    await mesh.client.submit(spec | {"range": {"field": "id", "from": 0, "to": 1000, "step": 500}})
+    assert (await run_at_site(site, "range")).state == "succeeded"
+    await wait_for_rows(mesh, lambda: read_sqlite(file), rows)
+
+
+@pytest.mark.parametrize("plugin", ["sqlite", "delta"])
+async def test_an_empty_full_run_deletes_nothing(mesh: SiteMesh, plugin: str) -> None:
+    site, name = mesh.sites[0], f"sweep{plugin}"
+    source = create_table([site], name)
+    insert_rows(site, name)
+    sink = {"plugin": plugin, "path": f"{name}.db", "mode": "upsert", "on_delete": "delete"}
+    sink |= {"table": "t"} if plugin == "sqlite" else {}
+    await mesh.client.submit({"name": name, "sites": {"city": site.name}, "source": source, "sink": sink})
+    assert (await wait_for_run(site, name)).state == "succeeded"
+    run_sql(site.root / "till.db", f"DELETE FROM {name}")
+    assert "at least 1" in ((await run_at_site(site, name)).last_error or "")
+
+
+async def test_a_sink_without_types_gets_the_same_text_as_on_one_node(mesh: SiteMesh) -> None:
+    site, root = mesh.sites[0], mesh.main.root
+    for folder in (root, site.root):
+        (folder / "text.csv").write_text("id,price,at,paid\n1,1.50,2024-01-31 10:00:00+02:00,TRUE\n2,2,,false\n")
+    source = {"plugin": "csv", "path": "text.csv", "min_age": 0}
+    sink = {"plugin": "jsonl", "path": "remote"}
+    await mesh.client.submit({"name": "text", "sites": {"city": site.name}, "source": source, "sink": sink})
+    await mesh.client.wait(await mesh.client.submit({"source": source, "sink": sink | {"path": "local"}}))
+    await wait_for_rows(mesh, lambda: read_jsonl(root / "remote" / site.name), [(site.name, 1), (site.name, 2)])
+    assert read_jsonl(root / "remote" / site.name) == [row | {"_site": site.name} for row in read_jsonl(root / "local")]
+
+
+async def test_sources_that_forget_lose_nothing_in_an_outage(mesh: SiteMesh, redis: str) -> None:
+    site, key, rows = mesh.sites[1], uuid.uuid4().hex, list[tuple[str, int]]()
+    sources = {
+        "queue": {"plugin": "redis-list", "connection": "queue", "key": key, "idle_timeout": 0.1},
+        "logs": {"plugin": "jsonl", "path": "*.jsonl", "min_age": 0},
+    }
+
+    def produce_record() -> None:
+        rows.append((site.name, number := next(_ids)))
+        for file in site.root.glob("*.jsonl"):
+            file.unlink()
+        (site.root / f"{number}.jsonl").write_text(line := f'{{"id": {number}}}\n')
+        with Redis.from_url(redis) as client:
+            client.rpush(key, line)
+
+    produce_record()
+    for name, source in sources.items():
+        sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "t", "mode": "append"}
+        spec = {"name": name, "sites": {"city": site.name}, "mode": "incremental", "source": source, "sink": sink}
+        await mesh.client.submit(spec)
+        await wait_for_run(site, name)
+    site.cut_link()
+    for is_killed in (False, True):
+        produce_record()
+        await asyncio.gather(*(run_at_site(site, name) for name in sources))
+        if is_killed:
+            await site.kill()
+            await site.start()
+    site.restore_link()
+    for name in sources:
+        await wait_for_rows(mesh, lambda name=name: read_sqlite(mesh.main.root / f"{name}.db"), rows)  # type: ignore[misc]
