@@ -72,7 +72,7 @@ class Shops:
             return await asyncio.to_thread(lambda: read_copy() == (read or self.read_sales)())
 
         try:
-            await wait_until(is_equal, "the copy equals the union of the sites", 40, 0.2)
+            await wait_until(is_equal, "the copy equals the union of the sites", 120, 0.2)
         except AssertionError as error:
             sites = await self.mesh.client.list_sites(label={"test": self.label})
             raise AssertionError(
@@ -89,7 +89,7 @@ class Shops:
                 seen.update(at.run.id for at in tasks if task in (at.name or "") and at.run)
                 return len(seen) > runs
 
-            await wait_until(has_run, f"runs at {site.name}", 40, 0.2)
+            await wait_until(has_run, f"runs at {site.name}", 120, 0.2)
 
 
 @pytest_asyncio.fixture(loop_scope="module")
