@@ -271,8 +271,7 @@ class SchemaEvolution:
         while misfits and (own is None or self._context.legacy):
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
             if self._context.site and self._has_destination and types.widen_type(wider, column.type) != wider:
-                # Other sites may declare the present type, and must still fit.
-                wider = types.DECIMAL if wider == types.FLOAT64 else column.type
+                wider = self._choose_lossless_type(column, wider)
             if column == (column := self._widen_column(column, column, wider)):
                 break
             converted, misfits = self._convert_values(column, own, values)
@@ -288,6 +287,12 @@ class SchemaEvolution:
             for index in (index for index, value in enumerate(converted) if value is None):
                 errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
         return converted
+
+    def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
+        """In a table that sites share, the rows and the declared types of the other sites must still fit."""
+        exact = (types.DECIMAL, types.parse_type("decimal(38,19)")) if wanted == types.FLOAT64 else ()
+        stored = (at for at in exact if self._choose_field(replace(column, type=at, native=None)).type == at)
+        return next(stored, column.type)
 
     def _convert_values(self, column: Field, own: Type | None, values: list[Any]) -> tuple[list[Any], dict[int, str]]:
         """Return the converted values, and the reasons of the misfits by index. `own`: the type that was declared."""

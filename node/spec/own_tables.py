@@ -9,7 +9,7 @@ from collect_node.schema.spec import PluginTable
 from node.spec.model import split_path
 from node.spec.streams import PLACEHOLDER
 
-OWN_TABLES = "would write into the tables that the task"
+OWN_TABLES = "would write into the tables that the source"
 OWN_TABLES_REMEDY = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 

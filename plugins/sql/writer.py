@@ -396,7 +396,7 @@ class ShardWriter(SinkPart):
         problem = f"table {name}: {error}"
         if self.schemas.site:  # a full refresh does not change the types of a shared table
             remedy = "Other sites share that column; to change its type, alter the table by hand."
-            problem = re.sub(r"To replace the copy with the new type, run `.*?`\.", remedy, problem)
+            problem = re.sub(r"To replace the copy with the new type, .*?\.", remedy, problem)
         elif self.context.mode == "append":
             remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
             problem = f"{problem.partition(' To replace the copy')[0]} {remedy}"

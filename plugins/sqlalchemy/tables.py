@@ -136,12 +136,12 @@ class DestinationTable:
 
     def prepare_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool = False) -> None:
         """Raise CommitFirst until the table has the columns. `starts_over`: its rows and its types need not be kept."""
-        own = self.own
+        own, columns = self.own, merge_fields((), fields)
+        if not columns and (not own.columns if own.step else self.table is None):
+            return  # also if another writer has begun to create the table: only it knows the columns
         if own.step:
-            self._continue_creation(merge_fields((), fields), key)
+            self._continue_creation(columns, key)
         elif self.table is None:
-            if not merge_fields((), fields):
-                return
             own.step, own.is_made, own.owner = "create", True, own.owner if self._context.site else ""
         else:
             starts_over = starts_over and own.is_made and bool(fields) and not self._context.site

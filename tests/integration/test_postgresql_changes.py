@@ -296,7 +296,7 @@ async def test_a_dropped_column_leaves_a_copy_that_cannot_be_swapped(task: Repli
 
 async def test_a_task_does_not_follow_its_own_tables(task: Replication) -> None:
     sink = {**task.build_spec()["sink"], "url": task.source.url}
-    with pytest.raises(ProblemError, match="would write into the tables that the task follows"):
+    with pytest.raises(ProblemError, match="would write into the tables that the source follows"):
         await task.client.submit(task.build_spec(sink=sink))
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY)", sink={**sink, "table": "copy_{stream}"})
     await task.run_task("INSERT INTO t VALUES (1)")
@@ -314,12 +314,12 @@ async def test_a_copy_does_not_replace_its_own_tables(task: Replication) -> None
     }
     await task.client.add_connection("copy", task.source.url)
     for path in ("/v1/tasks", "/v1/tasks/plan"):
-        with pytest.raises(ProblemError, match="would write into the tables that the task reads"):
+        with pytest.raises(ProblemError, match="would write into the tables that the source reads"):
             await task.client.request("POST", path, dict, json=spec)
     await task.client.add_connection("copy", task.sink.url)
     await task.client.wait(await task.client.submit(spec), timeout=120)
     await task.client.add_connection("copy", task.source.url)
-    with pytest.raises(RunFailed, match="would write into the tables that the task reads"):
+    with pytest.raises(RunFailed, match="would write into the tables that the source reads"):
         await task.client.run("copy", timeout=120)
     assert task.source.read_table("t") == [{"id": 1, "name": "secret"}]
 

@@ -111,7 +111,10 @@ async def test_sinks_continue_after_runs_without_records(mesh: SiteMesh, redis: 
     await mesh.client.add_connection("lists", redis)
     sinks: dict[str, tuple[dict[str, Any], Callable[[], list[Record]]]] = {
         "csv": ({"plugin": "csv", "path": "csv"}, read_csv),
-        "delta": ({"plugin": "delta", "path": "delta", "mode": "append"}, lambda: read_delta(root, "delta").to_pylist()),
+        "delta": (
+            {"plugin": "delta", "path": "delta", "mode": "append"},
+            lambda: read_delta(root, "delta").to_pylist(),
+        ),
         "redis": ({"plugin": "redis", "connection": "lists", "list": key}, read_list),
     }
     tables = {name: table for name, (table, _) in sinks.items()}

@@ -27,6 +27,7 @@ from node.execution.secrets import VARIABLE_PREFIX, Secrets, build_connection_va
 from node.spec import addresses
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext, split_path
+from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, name_stream_folder
 from plugins.files.stores.schemes import get_store_option
@@ -231,6 +232,8 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
     try:
         return check_local_configs(SpecChecker(registry, context).check_file(table), list_programs(config))
     except InvalidSpec as error:
+        if own := next((item for item in error.items if item.message.startswith(OWN_TABLES)), None):
+            raise UsageError(f"sink: {own.message}; choose another database, schema or table") from None
         raise UsageError(format_problems(error.items, draft.file)) from None
 
 

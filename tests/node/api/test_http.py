@@ -14,6 +14,7 @@ from openapi_spec_validator import validate
 from yarl import URL
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.schema.sites import DELIVERY_PATH, SYNC_PATH
 from collect_node.schema.tasks import Problem, Task
 from node.api.openapi import build_openapi
 from node.api.response import respond_stream
@@ -142,7 +143,11 @@ async def test_every_operation_that_is_not_open_needs_the_token(node: RunningNod
         for route in ROUTES:
             path = route.path.split(":{")[0].replace("{action:", "").replace("}", "").replace("{", "")
             async with http.request(route.method, path) as response:
-                assert (response.status == 401) != route.open
+                needs_site_credential = route.path in (SYNC_PATH, DELIVERY_PATH)
+                if response.status == 401 and needs_site_credential:
+                    assert (await response.json())["type"].endswith(":site-unknown")
+                else:
+                    assert (response.status == 401) != route.open
         token = node.headers["Authorization"].removeprefix("Bearer ")
         for wrong in (token, f"Basic {token}", "Bearer", f"Bearer {token}2", "Bearer \xff"):
             async with http.get("/v1/cluster", headers={"Authorization": wrong}) as response:

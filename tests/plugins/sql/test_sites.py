@@ -4,12 +4,14 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import itertools
 import os
 import random
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from copy import deepcopy
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -207,10 +209,12 @@ async def test_runs_change_only_the_rows_of_their_site(db: Warehouse, kind: str,
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("kind", ["delete", "soft_delete", "keyless"])
+@pytest.mark.parametrize(
+    ("db", "kind"),
+    [*itertools.product(DIALECTS, ["delete", "soft_delete", "keyless"]), ("firebird", "delete")],
+    indirect=["db"],
+)
 async def test_a_mirror_changes_only_the_rows_of_its_site(db: Warehouse, kind: str, seed: int) -> None:
-    if db.plugin is SqlAlchemySink and kind != "delete":
-        pytest.skip("this sink needs a key, and has no soft deletes")
     rng, models, on_delete = random.Random(seed), dict[str, list[Record]](), kind.replace("keyless", "delete")
     sites = create_sites(db, "upsert", () if kind == "keyless" else ("id",), changes=True, on_delete=on_delete)
 
@@ -293,7 +297,9 @@ async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mo
     for site in (*sites, sites[1]):
         batch = site.build_batch([{"id": "x", "v": 1.5 if site.runs else 1}])
         await site.deliver(replace(batch, schema=Schema()), replaces=True)
-    assert db.select_rows() == {("007", "x", 1): 1, ("7", "x", 1.5): 1, ("2026-01-01", "x", 1): 1}
+    assert not sites[1].refused
+    rows = sorted((site, key, Decimal(value)) for site, key, value in db.select_rows().elements())  # may be text
+    assert rows == [("007", "x", 1), ("2026-01-01", "x", 1), ("7", "x", 1.5)]
 
 
 @only_sql

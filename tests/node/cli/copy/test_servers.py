@@ -106,7 +106,7 @@ def test_another_table_of_the_same_database_is_another_source(postgresql: str) -
     assert read_error(shop, "lake/", "--table", "t", "--sink-table", "orders", code=2)[0] == "unconfirmed"
     assert select_files("lake/orders/*.parquet") == run_psql(shop, ROWS.format("orders"))
     assert read_result(shop, "lake/", "--table", "orders").rows == 3000
-    assert "the source reads table orders" in read_error(shop, shop, "--table", "orders", "--yes", code=2)[1]
+    assert "tables that the source reads" in read_error(shop, shop, "--table", "orders", "--yes", code=2)[1]
 
 
 def test_a_table_that_took_the_place_of_a_copy_is_not_replaced_unasked(postgresql: str) -> None:

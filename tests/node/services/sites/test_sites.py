@@ -176,42 +176,42 @@ async def test_flood_is_refused_and_others_are_not(client: AsyncClient) -> None:
 
 
 async def test_commands_reach_all_sites_or_one(client: AsyncClient) -> None:
-    spec = build_task("sales", {"kind": "shop"}, schedule="every 1s")
+    spec = build_task("orders", {"kind": "shop"}, schedule="every 1s")
     task = await client.submit_task(spec)
     one, two = await join_site(client, "one", kind="shop"), await join_site(client, "two", kind="shop")
-    assignment = await one.wait_for_assignment("sales", task=task.id)
-    assert assignment.spec == {"name": "sales", "schedule": "every 1s", "source": spec["source"]}
+    assignment = await one.wait_for_assignment("orders", task=task.id)
+    assert assignment.spec == {"name": "orders", "schedule": "every 1s", "source": spec["source"]}
     assert (await one.sync())[1]["assignments"] is None
 
-    await client.control_task("sales", "pause")
-    await client.control_task("sales", "resume", site="two")
-    await client.control_task("sales", "run")
-    await client.control_task("sales", "run", {"full_refresh": True}, site="one")
-    await client.control_task("sales", "run", {"full_refresh": True, "streams": ["a*"]})
-    await client.control_task("sales", "run", {"accept_sink": True}, site="two")
-    await client.control_task("sales", "retry", site="one")
-    await client.control_task("sales", "retry", {"dead_letters": True})
+    await client.control_task("orders", "pause")
+    await client.control_task("orders", "resume", site="two")
+    await client.control_task("orders", "run")
+    await client.control_task("orders", "run", {"full_refresh": True}, site="one")
+    await client.control_task("orders", "run", {"full_refresh": True, "streams": ["a*"]})
+    await client.control_task("orders", "run", {"accept_sink": True}, site="two")
+    await client.control_task("orders", "retry", site="one")
+    await client.control_task("orders", "retry", {"dead_letters": True})
     common: dict[str, Any] = {"runs": 1, "replays": 1, "stream_refreshes": {"a*": 1}}
-    await one.wait_for_assignment("sales", paused=True, generation=1, retries=1, accepts=0, **common)
-    await two.wait_for_assignment("sales", paused=False, generation=0, retries=0, accepts=1, **common)
+    await one.wait_for_assignment("orders", paused=True, generation=1, retries=1, accepts=0, **common)
+    await two.wait_for_assignment("orders", paused=False, generation=0, retries=0, accepts=1, **common)
 
-    await client.control_task("sales", "resume")
-    await client.replace_task("sales", spec | {"source": spec["source"] | {"table": "returns"}})
-    await one.wait_for_assignment("sales", paused=False, generation=2)
-    assert (await client.control_task("sales", "cancel")).state == "cancelled"
-    await two.wait_for_assignment("sales", paused=True, generation=1)
-    task = await client.control_task("sales", "run")
-    await two.wait_for_assignment("sales", paused=False, runs=2)
+    await client.control_task("orders", "resume")
+    await client.replace_task("orders", spec | {"source": spec["source"] | {"table": "returns"}})
+    await one.wait_for_assignment("orders", paused=False, generation=2)
+    assert (await client.control_task("orders", "cancel")).state == "cancelled"
+    await two.wait_for_assignment("orders", paused=True, generation=1)
+    task = await client.control_task("orders", "run")
+    await two.wait_for_assignment("orders", paused=False, runs=2)
     assert (task.state, task.reason, task.run) == ("scheduled", "runs at the sites with kind=shop", None)
 
     await client.relabel_site("two", {"kind": None})
-    await two.sync_until(lambda has: "sales" not in has)
+    await two.sync_until(lambda has: "orders" not in has)
     with pytest.raises(ProblemError, match="labels do not match"):
-        await client.control_task("sales", "pause", site="two")
-    await client.delete_task("sales")
-    await one.sync_until(lambda has: "sales" not in has)
+        await client.control_task("orders", "pause", site="two")
+    await client.delete_task("orders")
+    await one.sync_until(lambda has: "orders" not in has)
     await client.submit_task(spec)
-    await one.wait_for_assignment("sales", paused=False, generation=3)
+    await one.wait_for_assignment("orders", paused=False, generation=3)
 
 
 async def test_reports_are_sanitized_and_shown(client: AsyncClient) -> None:
