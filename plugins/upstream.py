@@ -12,7 +12,7 @@ from collect_node.plugin import PluginOptions, Sink
 BUFFER_PREFIX = "upstream:"
 MODES = frozenset({"append", "replace", "upsert"})
 FLAGS = ("mirrors_changes", "stages_runs", "typed", "upserts_by_default")
-"""Attributes of `Sink`."""
+"""Attributes of `Sink`, in the order in which `describe_sink` reads them."""
 FLUSHES, DELETES, WRITES_FILES = "flushes", "deletes", "writes_files"
 """The sink overrides `Sink.flush`; its option `on_delete` removes or marks rows; it has `Sink.locate_output`."""
 ALL_FLAGS = (*FLAGS, FLUSHES, DELETES, WRITES_FILES)

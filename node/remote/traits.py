@@ -5,14 +5,14 @@ from collect_node.schema.sites import Assignment, SinkTraits
 from collect_node.schema.spec import PluginTable
 from node.spec.effective import deletes_rows
 from plugins.registry import PluginRegistry
-from plugins.upstream import ALL_FLAGS, BUFFER_PREFIX, FLAGS, MODES
+from plugins.upstream import ALL_FLAGS, BUFFER_PREFIX, MODES
 
 
 def describe_sink(table: PluginTable, registry: PluginRegistry) -> SinkTraits:
     """Raises Permanent if this node lacks the plugin."""
     plugin = registry.get_sink(table["plugin"])
     writes_files = plugin.locate_output(str(table.get("path"))) is not None
-    holds = [getattr(plugin, flag) for flag in FLAGS]
+    holds = [plugin.mirrors_changes, plugin.stages_runs, plugin.typed, plugin.upserts_by_default]
     holds += [plugin.flush is not Sink.flush, deletes_rows(table), writes_files]
     flags = [flag for flag, is_set in zip(ALL_FLAGS, holds, strict=True) if is_set]
     return SinkTraits(modes=sorted(plugin.modes), flags=flags, mode=table.get("mode", ""), key=table.get("key", []))

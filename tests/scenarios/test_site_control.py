@@ -126,14 +126,13 @@ async def test_site_fails_over_through_a_proxy_and_survives_a_wrong_start(tmp_pa
             await site.kill()
             await site.start("--allow-connection", "till")
             await wait_for_copy(mesh, site, "sales")
-    logs = "".join(file.read_text() for file in tmp_path.glob("*.log"))
-    assert "proxy-password" not in logs
-    assert not [file for file in tmp_path.glob("[abc]*/**/*") if _contains(file, site.upstream_token)]
-    assert site.upstream_token not in logs
+    assert not find_files(tmp_path, "*.log", "proxy-password")
+    assert not find_files(tmp_path, "*.log", site.upstream_token)
+    assert not find_files(tmp_path, "[abc]*/**/*", site.upstream_token)
 
 
-def _contains(file: Path, text: str) -> bool:
-    return file.is_file() and text.encode() in file.read_bytes()
+def find_files(folder: Path, pattern: str, text: str) -> list[Path]:
+    return [file for file in folder.glob(pattern) if file.is_file() and text.encode() in file.read_bytes()]
 
 
 async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Path, redis: str) -> None:
@@ -146,7 +145,7 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
         await client.submit_task(task)
         await mesh.wait_for_report("oslo", "orders", lambda seen: seen.last_run)
         site.cut_link()
-        await queue.rpush(tmp_path.name, '{"id": 1}')  # type: ignore[misc]  # the driver's types
+        await queue.rpush(tmp_path.name, '{"id": 1}')
 
         async def has_taken() -> bool:
             async with site.open_client() as owner:

@@ -3,9 +3,9 @@
 The steward of such a task announces each change in a shared record, a `TaskNotice`. Every node then fetches the task.
 So no node searches the other tasks, and an idle mesh sends nothing.
 
-A site pauses the tasks that are missing from its assignments, so it should never get a list that is incomplete, or older
-than its own. A node withholds the list while it lacks an announced task. Also, a digest begins with the sum of the
-versions behind it, which only rises: a node that has a lower sum than the site has missed an announcement.
+A site pauses the tasks that are missing from its assignments, so it should never get a list that is incomplete, or
+older than its own. A node withholds the list while it lacks an announced task. Also, a digest begins with the sum of
+the versions behind it, which only rises: a node that has a lower sum than the site has missed an announcement.
 
 A site removes a task only if it is told that the task has ended. A mesh that has lost a task, for example because it
 was restored from an older backup, does not say so.

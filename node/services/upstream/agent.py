@@ -216,7 +216,7 @@ class UpstreamAgent:
             self._sync_due.clear()
             try:
                 interval = await self._sync_once()
-            except Exception as error:  # no answer may stop the node, which also runs the tasks of its owner
+            except Exception as error:  # noqa: BLE001 -- the node also runs the tasks of its owner
                 self._record_outage(error)
                 wait = error.retry_after if isinstance(error, Refused) else None
                 await asyncio.sleep((wait or 0) + backoff * random.uniform(0.5, 1))

@@ -235,7 +235,7 @@ class Forwarder:
             delivery.wake.clear()
             try:
                 wait, delivery.failure, delay = await self._deliver_log(buffer, delivery), None, FIRST_DELAY
-            except Exception as error:  # no answer may stop the node, which also runs the tasks of its owner
+            except Exception as error:  # noqa: BLE001 -- the node also runs the tasks of its owner
                 failure = _describe_failure(error)
                 if str(failure) != str(delivery.failure) and (failure.code != "link" or delivery.failure is None):
                     logger.warning("a delivery failed", task=delivery.key[0], stream=delivery.key[1], error=str(error))

@@ -299,7 +299,7 @@ async def test_records_without_a_schema_and_names_like_numbers(db: Warehouse, mo
         await site.deliver(replace(batch, schema=Schema()), replaces=True)
     assert not sites[1].refused
     rows = sorted((site, key, Decimal(value)) for site, key, value in db.select_rows().elements())  # may be text
-    assert rows == [("007", "x", 1), ("2026-01-01", "x", 1), ("7", "x", 1.5)]
+    assert rows == [("007", "x", 1), ("2026-01-01", "x", 1), ("7", "x", Decimal("1.5"))]
 
 
 @only_sql
