@@ -195,6 +195,27 @@ async def test_a_restored_site_continues_at_the_sink(shops: Shops, source: dict[
     await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: sorted({*history, *shops.read_sales()}))
 
 
+async def test_a_restored_site_catches_up_without_a_schedule(shops: Shops, tmp_path: Path) -> None:
+    site = await shops.open_shop("unscheduled")
+    shops.sell(site, 10)
+    once = {"mode": "incremental", "incremental": {"field": "id"}}
+    task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **once)
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await site.kill()
+    shutil.copytree(site.data, tmp_path / "image")
+    shops.sell(site, 10)
+    await shops.mesh.client.control_task(task, "run")
+    await site.start()
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+    await site.kill()
+
+    shutil.rmtree(site.data)
+    shutil.copytree(tmp_path / "image", site.data)
+    shops.sell(site, 10)
+    await site.start()
+    await shops.wait_until_equal(lambda: shops.read_table("sales"))
+
+
 async def test_a_lost_buffer_is_collected_again(shops: Shops) -> None:
     site = await shops.open_shop("careless")
     task = await shops.submit("sales", shops.build_sink("sales", mode="append"), **INCREMENTAL)

@@ -272,7 +272,10 @@ class AssignedTasks:
         """End the run of a local task, and collect one stream again; "" for all. Raises Refused."""
         async with self._lock:
             call = ChangeAssignedTask(task, "restart", secrets.token_hex(8), {"streams": [stream] if stream else []})
-            await self._host.rpc.call_local(call)
+            spec = (await self._host.rpc.call_local(call)).spec
+            if spec.get("mode") == "incremental" and not self.find_source(task).captures_changes:
+                # That run only completes the plan that the sink has, which lacks whatever is newer.
+                await self._host.rpc.call_local(ChangeAssignedTask(task, "run", secrets.token_hex(8), {"queue": True}))
 
     def find_source(self, task: str) -> type[Source]:
         return self._host.registry.find_source(self.tasks[task].spec["source"]["plugin"]) or Source
