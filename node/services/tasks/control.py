@@ -86,7 +86,7 @@ MAX_REPLAY_BYTES = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
 STARTS_OVER_WARNING = (
     "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
-    "cursor and coverage, and what it publishes replaces everything collected before (upsert keeps it)"
+    "cursor and coverage, and what it publishes replaces everything collected before, even with upsert in most sinks"
 )
 HISTORY_WARNING = (
     "source, sinks or transforms have changed: all tables are loaded again; a history is never replaced, so it gets a "
@@ -368,7 +368,7 @@ class TaskChanger:
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
                 task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))
-            elif before.run is not None:
+            elif before.run is not None or reader.effective.spec.sites is not None:
                 task.warnings += list_stream_warnings(
                     reader.effective.spec, decode_spec(call.arguments.spec), self._registry
                 )
