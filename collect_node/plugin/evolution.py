@@ -215,7 +215,8 @@ class SchemaEvolution:
         wanted = self._choose_field(field)
         if types.widen_type(column.type, wanted.type) is None:
             key = field.name if field.name.isascii() and field.name.isidentifier() else to_json(field.name).decode()
-            refresh = "write to a new table" if self._context.site else f"run `{self._context.refresh_command}`"
+            shared = "convert it at all sites with the transform `fields`, and write to a new table"
+            refresh = shared if self._context.site else f"run `{self._context.refresh_command}`"
             raise Permanent(
                 f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}. "
                 f"To replace the copy with the new type, {refresh}. To collect it again "

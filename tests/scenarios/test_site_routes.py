@@ -94,7 +94,8 @@ def read_sqlite(file: Path) -> list[Record]:
 
 
 def read_jsonl(folder: Path) -> list[Record]:
-    return [json.loads(line) for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
+    lines = (line for file in folder.glob("*.jsonl") for line in file.read_text().splitlines())
+    return sorted(map(json.loads, lines), key=lambda row: row["id"])
 
 
 async def test_sinks_continue_after_runs_without_records(mesh: SiteMesh, redis: str) -> None:
@@ -153,6 +154,7 @@ async def test_an_empty_full_run_deletes_nothing(mesh: SiteMesh, plugin: str) ->
     assert (await wait_for_run(site, name)).state == "succeeded"
     run_sql(site.root / "till.db", f"DELETE FROM {name}")
     assert "at least 1" in ((await run_at_site(site, name)).last_error or "")
+    await mesh.wait_for_report(site.name, name, lambda at: "number of records" in (at.error or ""))
 
 
 async def test_a_sink_without_types_gets_the_same_text_as_on_one_node(mesh: SiteMesh) -> None:
@@ -198,3 +200,40 @@ async def test_sources_that_forget_lose_nothing_in_an_outage(mesh: SiteMesh, red
     site.restore_link()
     for name in sources:
         await wait_for_rows(mesh, lambda name=name: read_sqlite(mesh.main.root / f"{name}.db"), rows)  # type: ignore[misc]
+
+
+async def test_an_edit_during_an_outage_discards_no_records_silently(mesh: SiteMesh, redis: str) -> None:
+    site, key, root = mesh.sites[1], uuid.uuid4().hex, mesh.main.root
+    queue = {"plugin": "redis-list", "connection": "queue", "key": key, "idle_timeout": 0.1}
+    table = create_table([site], "edited")
+    sources: dict[str, dict[str, Any]] = {"table": {"source": table, **INCREMENTAL}, "list": {"source": queue}}
+
+    def produce_records() -> list[tuple[str, int]]:
+        rows = insert_rows(site, "edited")
+        with Redis.from_url(redis) as client:
+            client.rpush(key, *(json.dumps({"id": number}) for _, number in rows))
+        return rows
+
+    def build_spec(name: str, **options: Any) -> dict[str, Any]:
+        sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "t", **options}
+        return {"name": name, "sites": {"city": site.name}, "mode": "incremental", "sink": sink, **sources[name]}
+
+    rows = produce_records()
+    for name in sources:
+        await mesh.client.submit(build_spec(name, mode="append"))
+        await wait_for_rows(mesh, lambda name=name: read_sqlite(root / f"{name}.db"), rows)  # type: ignore[misc]
+        await wait_for_run(site, name)
+    site.cut_link()
+    rows += produce_records()
+    for name in sources:
+        await run_at_site(site, name)
+        await mesh.client.replace_task(name, build_spec(name, mode="upsert", key=["id"]))
+    newer = produce_records()
+    await mesh.client.get_site(site.name)  # the node that answers has applied the edits
+    site.restore_link()
+    await wait_for_rows(mesh, lambda: read_sqlite(root / "table.db"), rows + newer)
+    await mesh.wait_for_report(site.name, "list", lambda at: "--accept-sink" in (at.error or ""))
+    await mesh.client.control_task("list", "run", {"accept_sink": True})
+    await wait_for_rows(mesh, lambda: read_sqlite(root / "list.db"), newer)
+    for name in sources:
+        await mesh.wait_for_report(site.name, name, lambda at: "discarded those 2 records" in " ".join(at.warnings))

@@ -400,10 +400,12 @@ class Buffer:
             log.entries, log.records, log.size = log.entries - 1, log.records - entry.records, log.size - entry.size
             yield entry
 
-    def drop_old_generations(self, key: LogKey) -> int:
-        """Delete the entries that the current generation will replace. Returns how many there were."""
+    def drop_old_generations(self, key: LogKey, notice: str) -> None:
+        """Delete the entries that the current generation will replace. `notice`: see `rebase_log`."""
         with self.change_log(key) as log:
-            return sum(1 for _ in self._iter_deleted_entries(key, log, below_generation=log.generation))
+            entries = self._iter_deleted_entries(key, log, below_generation=log.generation)
+            if records := sum(entry.records for entry in entries):
+                log.notice, log.notice_at = notice.format(records=f"{records:,}"), time.time()
 
     def rebase_log(self, key: LogKey, onto: Log, state: ResumeState | None, notice: str) -> None:
         """Delete all entries, and let the task start over.

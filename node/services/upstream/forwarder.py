@@ -373,18 +373,28 @@ class Forwarder:
     async def _unblock_log(self, buffer: Buffer, delivery: _Delivery, failure: DeliveryFailed) -> bool:
         """Apply what the user has decided about a delivery that is blocked. Returns False if there is nothing."""
         key, log = delivery.key, buffer.logs[delivery.key]
-        if self._is_replayable(key[0]) and await self._call_buffer(buffer.drop_old_generations, key) > 0:
+        oldest, replayable = await self._call_buffer(buffer.list_entries, key, 1), self._is_replayable(key[0])
+        if oldest and oldest[0].run.generation < log.generation and (replayable or failure.code == "forbidden"):
+            if not (replayable or self._has_accepted_sink(key[0], log)):
+                raise _add_discard_remedy(failure, self._assignments.get(key[0]))
+            await self._call_buffer(buffer.drop_old_generations, key, recovery.DISCARDED)
+            if not replayable:
+                await self._accept_sink(buffer, key)
             self._has_room.set()
             return True
         if not log.entries and log.delivered is not None and log.delivered.generation < log.generation:
             delivery.is_checked = True
             return True
+        if failure.code == "schema-changed" and replayable:
+            command = _format_run_command(self._assignments.get(key[0]))
+            remedy = f"If the delivery stays blocked by what the buffer has, run `{command} --full-refresh` afterwards"
+            raise DeliveryFailed(f"{failure}. {remedy}", failure.code, blocked=True)
         if not failure.code.startswith("sink-"):
             return False
         if self._has_accepted_sink(key[0], log):
             await self._accept_sink(buffer, key)
             return True
-        raise _add_remedy(failure, self._assignments.get(key[0]), key[1], replayable=self._is_replayable(key[0]))
+        raise _add_remedy(failure, self._assignments.get(key[0]), key[1], replayable=replayable)
 
     async def _remove_log(self, buffer: Buffer, key: LogKey) -> None:
         if (log := buffer.logs.get(key)) is not None:
@@ -410,14 +420,23 @@ def _describe_failure(error: Exception) -> DeliveryFailed:
     return DeliveryFailed(str(error), "link" if is_link else "delivery")
 
 
+def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:
+    return f"collect run {assigned[0].name if assigned else 'TASK'} --site SITE"
+
+
 def _add_remedy(
     failure: DeliveryFailed, assigned: tuple[Assignment, str] | None, stream: str, *, replayable: bool
 ) -> DeliveryFailed:
-    command = f"collect run {assigned[0].name if assigned else 'TASK'} --site SITE"
-    only = f" --stream {stream}" if stream else ""
+    command, only = _format_run_command(assigned), f" --stream {stream}" if stream else ""
     refresh = f" To collect everything again and replace the site's records, run `{command} --full-refresh{only}`."
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
     return DeliveryFailed(f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True)
+
+
+def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
+    cause = "The site has collected records before the task was changed, and its source cannot give them again"
+    command = f"{_format_run_command(assigned)} --accept-sink"
+    return DeliveryFailed(f"{failure}. {cause}. To discard them, run `{command}`", failure.code, blocked=True)
 
 
 def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:

@@ -18,6 +18,10 @@ ACCEPTED = (
     "delivers its whole buffer, and some records may be stored twice"
 )
 RESTARTED = "the sink has records from another installation of this site; a new run replaces them"
+DISCARDED = (
+    "the task has started over, and the sink did not take what the site had collected before. The site has discarded "
+    "those {records} records. Any that the source no longer has, such as the changes of a history, are missing"
+)
 
 
 class Verdict(enum.Enum):
@@ -26,7 +30,7 @@ class Verdict(enum.Enum):
     REBASE = "continue from the position of the sink"
     RESTART = "replace the site's records, as each run of the task does"
     ACCEPT = "deliver the buffer all the same"
-    BEHIND = "the sink has lost records that this site has delivered; it was probably restored from a backup"
+    BEHIND = "the sink has lost records that this site has delivered; it was restored from a backup, or is another one"
     FOREIGN = "the sink has records from another installation of this site, or from a deleted task of the same name"
     AHEAD = f"the sink has records that the site does not know of, and the site cannot continue from them: {_CAUSE}"
 

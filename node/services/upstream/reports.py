@@ -62,6 +62,7 @@ def redact_error(task: Task, code: str, text: str) -> str:
         details.append(f"there is no column {missing['name']}")
     if re.fullmatch(r"http-[0-9]{3}", code):
         details.append(f"the server answers with the status {code[5:]}")
+    code = "records" if "set expect.records" in text else code
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
     return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
 
