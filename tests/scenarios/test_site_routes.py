@@ -237,3 +237,16 @@ async def test_an_edit_during_an_outage_discards_no_records_silently(mesh: SiteM
     await wait_for_rows(mesh, lambda: read_sqlite(root / "list.db"), newer)
     for name in sources:
         await mesh.wait_for_report(site.name, name, lambda at: "discarded those 2 records" in " ".join(at.warnings))
+
+
+async def test_only_records_that_no_run_collects_cause_a_warning(mesh: SiteMesh) -> None:
+    site, lines = mesh.sites[0], {"outside": '{"id": 1}\n{"id": 50}\n', "unusable": '{"id": 1}\n{"id": "x"}\n'}
+    spec = {"sites": {"city": site.name}, "mode": "range", "range": {"field": "id", "from": 0, "to": 10}}
+    for name, text in lines.items():
+        (site.root / f"{name}.txt").write_text(text)
+        source, sink = {"plugin": "jsonl", "path": f"{name}.txt", "min_age": 0}, {"plugin": "jsonl", "path": name}
+        await mesh.client.submit(spec | {"name": name, "source": source, "sink": sink})
+        run = (await wait_for_run(site, name)).run
+        assert run is not None and run.records.dropped
+        report = await mesh.wait_for_report(site.name, name, lambda at: at.state == "succeeded")
+        assert any("left out" in warning for warning in report.warnings) == (name == "unusable")

@@ -34,6 +34,8 @@ _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 """The path of a request may contain a cursor, or a field of a parent record."""
 _QUOTED = re.compile(r'".*"', re.DOTALL)
 """A query can make the database quote a value as if it were a name, for example with `card::regclass`."""
+_ROUTINE_DROP = re.compile(r"^not above the cursor$|^outside of the range$|run (reads|collects) it$")
+"""The reasons for which a source leaves out a record that belongs to another run."""
 _CAUSES = {
     "dead-letters": "too many records were rejected",
     "field": "a field is missing or has an unusable value",
@@ -104,7 +106,7 @@ def _list_warnings(task: Task) -> Iterator[str]:
             yield f"the last run has {format_count(len(run.warnings), 'warning')}; {where}"
         if run.records.changed_values:
             yield f"some values of the last run were not stored exactly; {where}"
-        if run.records.dropped:
+        if not all(map(_ROUTINE_DROP.search, run.records.dropped)):
             yield f"the source has left out some records of the last run; {where}"
 
 
