@@ -40,7 +40,7 @@ from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
-from node.spec.sites import check_site_rules, check_site_sink, check_site_source
+from node.spec.sites import check_site_queue, check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
 from node.spec.stream_rules import check_streams, is_allowed_if_legacy
 from node.spec.streams import knows_keys
@@ -319,6 +319,8 @@ class SpecChecker:
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
             if spec.sites is not None and not problems.has_error_at(pointer):
                 check_site_sink(plugins.registry.get_sink(table["plugin"]), table, pointer, problems)
+                if not wrong:
+                    check_site_queue(spec, source, table, pointer, problems)
             elif not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
                 problems.add(
                     f"{pointer}/path",

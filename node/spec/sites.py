@@ -11,11 +11,12 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
-from node.spec.streams import list_all_transforms
+from node.spec.streams import PLACEHOLDER, get_stream_label, list_all_transforms, list_stream_filters
 from plugins.option_renames import has_renames, to_stored_spelling
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")
+_QUEUE_OPTIONS = {"redis": ("list", "stream"), "rabbitmq": ("routing_key",)}
 _UNSUPPORTED = {
     "steps": "run them in a task with a schedule that reads the sink",
     "after": "use a schedule instead",
@@ -48,10 +49,8 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/on_partition", "cannot be used with 'sites', which collect without a link", remedy="remove it")
     policies = [table for table in list_all_transforms(spec) if table.get("plugin") == "schema"]
     if any(table.get("new_fields") != "evolve" and not table.get("fields") for table in policies):
-        problems.hints.append(
-            "the transform schema has no `fields`, so each site applies it to the fields that it has found itself, "
-            "and a stolen site could add columns. List the fields, and the main mesh enforces them too"
-        )
+        message = "with 'sites', the transform schema needs `fields`, or a stolen site could add columns anyway"
+        problems.add("/transform", message, remedy='list them, such as fields = ["id", "total"]')
 
 
 def check_site_sink(sink: type[Sink], table: PluginTable, pointer: str, problems: SpecProblems) -> None:
@@ -59,6 +58,19 @@ def check_site_sink(sink: type[Sink], table: PluginTable, pointer: str, problems
     if ("replace" in sink.modes or sink.mirrors_changes) and not sink.separates_sites:
         message = f"the sink {table['plugin']!r} cannot keep the records of several sites apart"
         problems.add(f"{pointer}/plugin", message, remedy="use another sink, or a version that has `separates_sites`")
+
+
+def check_site_queue(
+    spec: TaskSpec, source: type[Source] | None, table: PluginTable, pointer: str, problems: SpecProblems
+) -> None:
+    """Refuse a name with which a site could reach any queue of the server. Unlike a table, a queue has no owner."""
+    wanted = list_stream_filters(spec.source, source)[0] if source else []
+    is_listed = wanted and not any(pattern.startswith(("*", "?", "[")) for pattern in wanted)
+    fixed = ("{_site}", PLACEHOLDER) if is_listed or (source and get_stream_label(spec.source, source)) else "{_site}"
+    for option in () if table.get("exchange") else _QUEUE_OPTIONS.get(table["plugin"], ()):
+        if (name := str(table.get(option))).startswith("{") and not name.startswith(fixed):
+            message = "would let a site write to any queue of the server"
+            problems.add(f"{pointer}/{option}", message, value=name, remedy=f'add a prefix, such as "sites.{name}"')
 
 
 def check_site_source(

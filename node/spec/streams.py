@@ -263,6 +263,16 @@ def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
     return str(label)
 
 
+def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list[str], list[str]]:
+    """Return the patterns by which the options of a source select streams, and those by which they exclude some."""
+
+    def list_patterns(option: str) -> list[str]:
+        given = source.get(option) if option in plugin.stream_filters else None
+        return [given] if isinstance(given, str) else [*(given or ())]
+
+    return list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
+
+
 def locate_stream_sink(table: PluginTable, stream: StreamPlan, plugin: type[Sink]) -> PluginTable:
     """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
     if obstacle := explain_shared_sink(table, plugin):

@@ -32,6 +32,8 @@ from node.services.sites.records import SiteRecord
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.sites.caller import SiteCaller, build_task, get_code, join_site
 
+EVERY_TABLE = {"plugin": "sql", "connection": "till", "schema": "public"}
+
 
 @pytest.fixture
 async def client(node: RunningNode) -> AsyncIterator[AsyncClient]:
@@ -235,6 +237,12 @@ async def test_reports_are_sanitized_and_shown(client: AsyncClient) -> None:
         ({"name": None}, "/name"),
         ({"sites": {"kind": "a,b"}}, "/sites/kind"),
         ({"after": ["other"]}, "/after"),
+        ({"transform": [{"plugin": "schema", "new_fields": "freeze"}]}, "/transform"),
+        (
+            {"source": EVERY_TABLE, "sink": {"plugin": "redis", "url": "redis://a.com", "list": "{stream}"}},
+            "/sink/list",
+        ),
+        ({"sink": {"plugin": "rabbitmq", "url": "amqp://example.com", "routing_key": "{item}"}}, "/sink/routing_key"),
         ({"steps": [{"sql": "ANALYZE"}]}, "/steps"),
         ({"diff": {"schedule": "every 1h"}}, "/diff"),
         ({"sink": [{"plugin": "http", "url": "https://example.com"}] * 2}, "/sink"),
