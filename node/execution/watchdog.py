@@ -30,6 +30,9 @@ MAX_STEP = 1.0
 UNRESPONSIVE_AFTER = 2.0
 """Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
 
+STRAIN_CPU, STRAIN_SECONDS = 1.0, 10.0
+"""A worker that computes for this long without a pause counts as strained for the following seconds."""
+
 HANG_CPU = 60.0
 """Seconds of CPU time without a heartbeat that count as a hang. Parsing the largest allowed response takes about 10."""
 
@@ -85,7 +88,7 @@ class Watchdog:
     """Watches one worker. It has no clock of its own: call `check` a few times a second."""
 
     def __init__(self) -> None:
-        self._silent = self._spinning = self._blocked = self._frozen = 0.0
+        self._silent = self._spinning = self._blocked = self._frozen = self._busy = self._strain = 0.0
         self._committing: Collection[JobKey] = ()
         self._time_left: dict[JobKey, float] = {}
         self.stops: dict[JobKey, _StopRequest] = {}
@@ -94,6 +97,10 @@ class Watchdog:
     @property
     def responsive(self) -> bool:
         return self._silent < UNRESPONSIVE_AFTER
+
+    @property
+    def is_strained(self) -> bool:
+        return self._strain > 0
 
     def record_heartbeat(self, committing: Collection[JobKey]) -> None:
         """Record a sign of life. `committing`: the jobs that must stop, but are still saving their work."""
@@ -126,6 +133,8 @@ class Watchdog:
         blocked = elapsed - spinning if activity == "sleeping" else 0.0
         self._spinning += spinning
         self._blocked += blocked
+        self._busy = self._busy + spinning if activity == "running" else 0.0
+        self._strain = STRAIN_SECONDS if self._busy >= STRAIN_CPU else self._strain - elapsed
         for key in self._time_left:
             self._time_left[key] -= elapsed if self.responsive else spinning + blocked
         for key, stop in self.stops.items():

@@ -5,6 +5,8 @@ Invariants: a worker serves one tenant for its whole life, and there are at most
 
 Jobs that run a sink for another node form such a group too, but never wait: each tenant gets at least one worker. Their
 callers already hold a worker, so two nodes could otherwise wait for each other, and draining one would fail its caller.
+The deliveries of sites belong to that group, so a hostile one cannot stall or crash the workers of other tasks. A job
+of the group avoids workers that are strained, if necessary with a few more workers.
 
 A job goes to the worker of its tenant that has the fewest jobs. A bundle counts as one job. A new worker starts while
 all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a job that
@@ -60,6 +62,9 @@ before it has committed anything, so that a long step is completed eventually.
 MAX_IDLE_CPU = 1.0
 """Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
 
+EXTRA_SERVING_WORKERS = 2
+"""Workers that may start in place of strained ones. A site can keep this many busy."""
+
 _SERVING = MemoryScope("task", "(serving)")
 """Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
 
@@ -102,7 +107,7 @@ class WorkerPool:
         `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
         plugin may be stuck without ever awaiting.
         """
-        scopes = (*scopes, _SERVING) if job.key.kind == "serve" else scopes
+        scopes = (*scopes, _SERVING) if job.key.kind in ("serve", "receive") else scopes
         queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
@@ -253,12 +258,17 @@ class WorkerPool:
 
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
         """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
-        best = min(self._list_available_workers(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
+        available = self._list_available_workers(tenant, scopes, suspect)
+        group = [worker for worker in self._workers if worker.scopes == scopes]
+        if _SERVING in scopes:
+            calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
+            has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
+            available = calm if calm or has_room else available
+        best = min(available, key=lambda worker: worker.load, default=None)
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
                 best.turn_began = _get_loop_time()
             return best
-        group = [worker for worker in self._workers if worker.scopes == scopes]
         if len(group) < self._memory.count_allowed_workers(scopes, self._size) or (best is None and _SERVING in scopes):
             self._workers.append(Worker(self._owner, self, tenant, scopes))
             return self._workers[-1]

@@ -181,6 +181,18 @@ def test_a_worker_that_gets_no_cpu_does_not_hang() -> None:
     assert verdict.fault == "hang"
 
 
+def test_a_worker_stays_strained_for_a_while_after_a_long_computation() -> None:
+    watchdog = Watchdog()
+    watchdog.check(1.0, 0.1, "running")
+    assert not watchdog.is_strained
+    watchdog.check(1.0, 1.0, "running")
+    watchdog.check(1.0, 0.0, "sleeping")
+    assert watchdog.is_strained
+    for _ in range(60):
+        watchdog.check(1.0, 0.0, "sleeping")
+    assert not watchdog.is_strained
+
+
 async def test_tenants_never_share_a_process_and_the_number_of_workers_is_capped(node: OneWorkerHarness) -> None:
     for tenant in "abc":
         for number in range(2):
