@@ -18,7 +18,7 @@ from msgspec.msgpack import Ext
 
 from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError
 from plugins.encoding.encoded import EncodedBatch
-from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, weigh_packed_records, weigh_table
+from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, check_value_count, weigh_packed_records, weigh_table
 
 MAX_CELLS = 100_000_000
 """Rows times columns of a batch. Arrow needs no bytes for a column of nulls, so the size alone is no limit."""
@@ -63,11 +63,22 @@ def decode_site_batch(encoded: EncodedBatch, number: int) -> tuple[Batch, int]:
             weight = weigh_table(batch.records.table)
             if batch.records.table.nbytes > 2 * encoded.size:
                 raise ValueError("its columns overlap")
-        return batch, weight
+        return batch, max(weight, _weigh_cells(batch))
+
+
+def _weigh_cells(batch: Batch) -> int:
+    """A sink fills in each field that a record lacks. Raises ValueError if that gives too many values."""
+    records = batch.records
+    names = {*records.table.column_names} if isinstance(records, Columns) else set[str]().union(*records)
+    return 4 * check_value_count(len(records) * len(names.union(batch.schema.index_fields())))
 
 
 def weigh_site_batch(batch: Batch, encoded: EncodedBatch) -> int:
     """Estimate the memory that a batch takes at the receiver. Raises ValueError if it must be split."""
+    return max(_weigh_cells(batch), _weigh_values(batch, encoded))
+
+
+def _weigh_values(batch: Batch, encoded: EncodedBatch) -> int:
     if encoded.size > MAX_BATCH_BYTES:
         raise ValueError(f"it has {encoded.size:,} bytes, and the limit is {MAX_BATCH_BYTES:,}")
     if encoded.is_arrow and isinstance(batch.records, Columns):

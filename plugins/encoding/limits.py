@@ -35,7 +35,7 @@ def count_packed_values(data: bytes | bytearray) -> int:
             count += is_extension * length // 16  # JSON or BSON, which a sink may decode
         else:
             at += _STEPS.get(first, 1)
-    return _check_count(count)
+    return check_value_count(count)
 
 
 def weigh_packed_records(data: bytes) -> int:
@@ -51,7 +51,7 @@ def weigh_table(table: "pa.Table") -> int:
     count, arrays = 0, [chunk for column in table.columns for chunk in column.chunks]
     while arrays:
         array = arrays.pop()
-        count = _check_count(count + max(1, len(array)))
+        count = check_value_count(count + max(1, len(array)))
         if hasattr(array, "storage"):
             arrays.append(array.storage)
         elif hasattr(array, "field"):
@@ -70,7 +70,7 @@ def _get_items(lists: "pa.Array") -> "pa.Array":
     return lists.values.slice(lists.offset * lists.type.list_size, len(lists) * lists.type.list_size)
 
 
-def _check_count(count: int) -> int:
+def check_value_count(count: int) -> int:
     if count > MAX_VALUES:
         raise ValueError(f"it has more than {MAX_VALUES:,} values")
     return count
