@@ -66,6 +66,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `refused`: the records that the sink has refused so far. They are dead letters at the site.
     - `error`, `code`: why the delivery fails. `blocked`: it will not succeed until somebody acts.
     - `notice`, `notice_at`: the last event that the user must know of, such as a restore from an old disk image.
+    - `sealed_error`: the reason for `error`, which the main mesh has encrypted for itself.
     """
 
     records: int = 0
@@ -79,6 +80,7 @@ class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):
     blocked: bool = False
     notice: str = ""
     notice_at: float | None = None
+    sealed_error: str = ""
 
 
 class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -28,6 +28,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
 
     `is_full`: the next call must have no data. `error`, `code`, `retryable`: from the report of a job that `has_ended`.
     `is_paused`: the node of the session is paused, drained or stopping, so the caller should continue on another.
+    `sealed_error`: for a site, which may not read the error; see `node.services.sites.sealed_errors`.
     """
 
     data: bytes = b""
@@ -37,6 +38,7 @@ class SessionOutput(msgspec.Struct, array_like=True):
     code: str = ""
     retryable: bool = True
     is_paused: bool = False
+    sealed_error: str = ""
 
 
 class ExchangeSession(Call[SessionOutput], name="session.exchange"):

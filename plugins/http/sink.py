@@ -130,7 +130,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
             )
         )
         if response.status in REJECTION_STATUSES and len(records) == 1:
-            raise RecordError(records[0], response.summary, code=f"http-{response.status}")
+            reason = response.summary.removeprefix(f"{response.request}: ") if self.context.site else response.summary
+            raise RecordError(records[0], reason, code=f"http-{response.status}")
         classify_response(response, (), self.context.clock())
         self._sent |= set(map(id, records))
 

@@ -422,6 +422,10 @@ class Database(abc.ABC):
         """Estimate the bytes of the tables whose size the server knows."""
         return {}
 
+    def describe_refusal(self, error: Exception) -> str:
+        """Return the reason for the dead letter of a row that the database has refused."""
+        return str(error).removeprefix(f"{self.label}: ") if self.hides_details else str(error)
+
     async def explain_read_only(self, schema: str | None) -> str:  # noqa: ARG002 -- for subclasses
         """Say why the user cannot create tables in the schema. "": it can, or that is not known."""
         return ""

@@ -162,7 +162,8 @@ class Mirror(SinkPart):
         try:
             transfers = await self._prepare_swaps()
             if await self._write_steps(expected, search=False) and (refused := await self._write_steps(expected)):
-                raise RecordsRefused([RecordError(at.records[0], str(error), code=error.code) for at, error in refused])
+                describe = self.db.describe_refusal
+                raise RecordsRefused([RecordError(at.records[0], describe(why), code=why.code) for at, why in refused])
             self._stored += self._held
             for target in self._steps:
                 await self._claim_rows(target)

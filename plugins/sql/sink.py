@@ -264,7 +264,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             except _RolledBack as rolled_back:
                 if search:
                     errors = [
-                        RecordError(write.records[0], str(error), code=error.code)
+                        RecordError(write.records[0], self._writer.db.describe_refusal(error), code=error.code)
                         for write, error in rolled_back.refusals
                     ]
                     raise self._discard_refused_records(errors) from None

@@ -18,6 +18,7 @@ from node.remote.session_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSe
 from node.service import ServiceHost
 from node.services.sites.catalog import SiteTaskEntry
 from node.services.sites.directory import SiteDirectory
+from node.services.sites.sealed_errors import seal_error
 from sharding.ownership import NO_TOKEN
 
 BINARY = "application/octet-stream"
@@ -64,7 +65,8 @@ class DeliveryRoutes:
         output = await self._exchange_data(ExchangeSession(session, data, wait, site.name, number, task))
         if output.code == "malformed":
             self._barred_until[site.name] = time.monotonic() + PENALTY_SECONDS
-        return web.Response(body=msgspec.msgpack.encode(DeliveryReply(session, output)), content_type=BINARY)
+        reply = DeliveryReply(session, seal_error(output, self._host))
+        return web.Response(body=msgspec.msgpack.encode(reply), content_type=BINARY)
 
     async def _open_session(self, site: str, task: SiteTaskEntry) -> str:
         if (wait := self._barred_until.get(site, 0) - time.monotonic()) > 0:

@@ -65,11 +65,11 @@ class Agent(Protocol):
 
 
 class DeliveryFailed(Exception):
-    """`blocked`: the delivery will fail until somebody acts."""
+    """`blocked`: the delivery will fail until somebody acts. `sealed`: see `Backlog.sealed_error`."""
 
-    def __init__(self, text: str, code: str, *, blocked: bool = False) -> None:
+    def __init__(self, text: str, code: str, *, blocked: bool = False, sealed: str = "") -> None:
         super().__init__(text)
-        self.code, self.blocked = code, blocked
+        self.code, self.blocked, self.sealed = code, blocked, sealed
 
 
 @dataclass(eq=False)
@@ -301,7 +301,7 @@ class Forwarder:
         async with self._sessions:
             output = await self._sender.send_session(key[0], frames, on_message)
         if output.error:
-            raise DeliveryFailed(output.error, output.code, blocked=not output.retryable)
+            raise DeliveryFailed(output.error, output.code, blocked=not output.retryable, sealed=output.sealed_error)
         await self._store_letters(delivery, letters, entries)
         if mismatches and await self._record_lost_answers(buffer, key, mismatches[0]):
             self._has_room.set()
@@ -430,7 +430,9 @@ def _add_remedy(
     command, only = _format_run_command(assigned), f" --stream {stream}" if stream else ""
     refresh = f" To collect everything again and replace the site's records, run `{command} --full-refresh{only}`."
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
-    return DeliveryFailed(f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True)
+    return DeliveryFailed(
+        f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed
+    )
 
 
 def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
@@ -457,6 +459,7 @@ def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
     if failures := [(stream, failure) for stream, _, failure in logs if failure]:
         stream, failure = max(failures, key=lambda item: item[1].blocked)
         backlog.error, backlog.code, backlog.blocked = name_stream(stream, failure), failure.code, failure.blocked
+        backlog.sealed_error = failure.sealed
     stream, log, _ = max(logs, key=lambda item: item[1].notice_at or 0)
     if log.notice:
         backlog.notice, backlog.notice_at = name_stream(stream, log.notice), log.notice_at

@@ -1,0 +1,43 @@
+"""Carries the error of a delivery through the site to the users of the main mesh, so that the site cannot read it.
+
+An error may name the sink's server and user, or quote the rows of another site. Masking is not enough: a site could
+guess a password letter by letter, from the parts of its own text that come back masked. So the site gets the error
+encrypted, and returns it with its reports. Any node can decrypt it, and none has to keep it.
+"""
+
+import contextlib
+import hashlib
+
+from msgspec.structs import replace
+
+from collect_node.schema.sites import Backlog
+from node.remote.session_calls import SessionOutput
+from node.service import ServiceHost
+from node.services.sites.records import Authorities
+from node.services.sites.sightings import MAX_TEXT
+from state.storage.cipher import Cipher, Undecryptable
+
+PLACEHOLDER = "the main mesh has not stored the records; `collect sites show` there has the reason"
+
+
+def _build_cipher(host: ServiceHost) -> Cipher | None:
+    if (authority := host.get_shared_records(Authorities).get(b"")) is None:
+        return None
+    return Cipher([hashlib.blake2b(authority.seed, digest_size=32, person=b"site-errors").digest()])
+
+
+def seal_error(output: SessionOutput, host: ServiceHost) -> SessionOutput:
+    """Encrypt the error, if there is one. All errors get the same length."""
+    if not output.error:
+        return output
+    cipher, padded = _build_cipher(host), output.error.encode()[:MAX_TEXT].ljust(MAX_TEXT)
+    return replace(output, error=PLACEHOLDER, sealed_error=cipher.encrypt(padded).hex() if cipher else "")
+
+
+def unseal_error(backlog: Backlog, host: ServiceHost) -> None:
+    """Put the text of a sealed error in the place of its placeholder."""
+    sealed, backlog.sealed_error = backlog.sealed_error, ""
+    if sealed and (cipher := _build_cipher(host)):
+        with contextlib.suppress(Undecryptable, ValueError):
+            text = cipher.decrypt(bytes.fromhex(sealed)).decode(errors="ignore").rstrip()
+            backlog.error = backlog.error.replace(PLACEHOLDER, text, 1)
