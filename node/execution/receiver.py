@@ -24,16 +24,19 @@ from collect_node.plugin import (
     SinkHistory,
 )
 from collect_node.plurals import format_count
+from node.core.protocol.jobs import DeadLetter
 from node.execution.dead_letters import DeadLetters
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
 from node.execution.records import to_json_batch
 from node.execution.sinks import ShardSink
 from node.remote import deliveries as wire
+from node.remote.pacing import Pacer
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key
 from node.remote.spool import Spool
 from node.remote.streams import FrameReader, SessionEnd
 from plugins.encoding.batches import decode_site_batch
+from plugins.masking import mask_text
 from plugins.registry import format_plugin_error
 from state.facts import StreamPlan
 
@@ -77,6 +80,12 @@ def _decode_head(position: Position) -> wire.Head | None:
     return None if position is None else msgspec.convert(position, wire.Head)
 
 
+def _mask_reason(letter: DeadLetter, secrets: frozenset[str]) -> DeadLetter:
+    """Never mask what the site has sent itself: that would tell it whether it has guessed a secret."""
+    sent = f"{letter.stream} {letter.record}"
+    return replace(letter, reason=mask_text(letter.reason, secrets)) if mask_text(sent, secrets) == sent else letter
+
+
 class DeliveryReceiver:
     """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
 
@@ -86,11 +95,12 @@ class DeliveryReceiver:
         self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
         self._task_plugins, self._rules = plugins, SiteRules(plugins.spec, plugins.registry)
         self._run: _ReceivedRun | None = None
+        self._pacer = Pacer(plugins.job.site)
 
     async def receive_deliveries(self) -> None:
         """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
         try:
-            with contextlib.suppress(_SessionEnded):
+            with contextlib.suppress(_SessionEnded), self._pacer.take_part():
                 while not isinstance(message := await self._session.receive(), wire.End | None):
                     await self._handle_message(message)
                     await asyncio.sleep(0)  # other sites share the event loop
@@ -107,7 +117,7 @@ class DeliveryReceiver:
         if isinstance(message, wire.Begin):
             await self._close_run()
             self._rules.check_run(message.run)
-            self._run = _ReceivedRun(self._task_plugins, message, self._session, self._rules)
+            self._run = _ReceivedRun(self._task_plugins, message, self._session, self._rules, self._pacer)
             await self._run.check_head()
         elif self._run is None:
             raise Permanent("a delivery must begin with its run", code="malformed")
@@ -129,10 +139,16 @@ class _ReceivedRun:
     """The part of one run that arrives in one session."""
 
     def __init__(
-        self, plugins: JobPlugins, begin: wire.Begin, session: SessionEnd[wire.SiteMessage], rules: SiteRules
+        self,
+        plugins: JobPlugins,
+        begin: wire.Begin,
+        session: SessionEnd[wire.SiteMessage],
+        rules: SiteRules,
+        pacer: Pacer,
     ) -> None:
         job, run = plugins.job, begin.run
         self._begin, self._run, self._session, self._rules = begin, run, session, rules
+        self._pacer = pacer
         stream = StreamPlan(run.stream, label=run.label) if run.stream else None
         key = replace(job.key, task=make_site_task_id(job.key.task, job.site), run=_format_run(run.number))
         self._plugins = plugins.derive_plugins(
@@ -147,8 +163,8 @@ class _ReceivedRun:
             changes=run.changes,
             version_field=run.version_field,
         )
-        errors, secrets = plugins.spec.errors, plugins.secret_values
-        self._letters = DeadLetters(_SHARD, secrets=secrets, allowed=errors.max, keep=errors.dead_letters)
+        errors = plugins.spec.errors
+        self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
         self._sink: ShardSink | None = None
         self._head = wire.Head(id=begin.after)
         self._identity: SiteIdentity | None = None
@@ -164,6 +180,7 @@ class _ReceivedRun:
         """End the session with a `Mismatch` unless the sink is where the site expects it."""
         plugin, spec = await self._plugins.create_sink(0), self._plugins.spec
         self._sink = ShardSink(plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None)
+        self._sink.after_reject = self._pacer.end_step
         if plugin.verifiable:
             await self._check_history(plugin)
         elif not self._begin.only_checks:
@@ -243,14 +260,19 @@ class _ReceivedRun:
 
     async def _write_to_sink(self, write: wire.Write) -> bool:
         """Returns whether the sink must be flushed before it takes more."""
+        self._pacer.begin_step()
         batch, weight = decode_site_batch(write.batch, write.number)
         self._rules.check_batch(self._run, batch)
         self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
         continues = batch.change is not None and batch.change.continues
-        batch, sink = add_site(batch, self._plugins.job.site), await self._open_sink()
+        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.job.site)
+        await self._pacer.end_step()
+        sink = await self._open_sink()
+        self._pacer.begin_step()
         if not sink.plugin.typed:
             batch = to_json_batch(batch, self._plugins.count_changed_values)
         self._records += await sink.write(batch, self._letters)
+        await self._pacer.end_step()
         if continues and self._run.mode == "upsert" and type(sink.plugin).flush is not Sink.flush:
             return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
         if self._weight > MAX_UNCOMMITTED_WEIGHT:
@@ -267,7 +289,6 @@ class _ReceivedRun:
                         self._records -= refused
                     self._weight = 0
                 is_full = await self._write_to_sink(write)
-                await asyncio.sleep(0)
 
     async def commit(self, commit: wire.Commit) -> None:
         sink, run, before = await self._open_sink(), self._run, self._head
@@ -293,7 +314,7 @@ class _ReceivedRun:
         excused = set(self._begin.excused)
         new = [letter for letter in self._letters.uncommitted if tuple(letter.position) not in excused]
         for letter in new:
-            self._session.send(wire.Refusal(letter))
+            self._session.send(wire.Refusal(_mask_reason(letter, frozenset(self._plugins.secret_values))))
         if new and stops:
             raise _SessionEnded
 

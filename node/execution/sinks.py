@@ -33,7 +33,7 @@ class ShardSink:
     `position`: what it has committed. `active`: it takes part in the current reading. `finished`: the source was
     read to its end for it. `earlier_rejects`: the records that it rejects in batches that it has already
     committed. The node that committed them may have died before it reported them. They count once the sink
-    joins exactly at its position. None: do not collect more.
+    joins exactly at its position. None: do not collect more. `after_reject`: called before a batch is written again.
     """
 
     plugin: Sink
@@ -43,6 +43,7 @@ class ShardSink:
     position: Position = None
     active: bool = False
     finished: bool = False
+    after_reject: Callable[[], Awaitable[None]] | None = None
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
@@ -92,6 +93,8 @@ class ShardSink:
             except RecordError as error:
                 rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
                 batch = rejects.reject_record(error)
+                if self.after_reject is not None:
+                    await self.after_reject()
             except RecordsRefused as refused:
                 rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
                 batch = rejects.reject_records(refused)

@@ -125,12 +125,15 @@ class SiteRules:
             for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
                 self._check_fields(stream, names)
 
-    def _check_stream(self, name: str) -> None:
-        def list_patterns(option: str) -> list[str]:
-            given = self._spec.source.get(option) if option in self._source.stream_filters else None
-            return [given] if isinstance(given, str) else [*(given or ())]
+    def name_stream(self, run: SiteRun, batch: Batch) -> Batch:
+        """Give a batch the stream that was checked, if the sink chooses a table by the stream of the batch."""
+        sink = self._registry.get_sink(self._spec.sink[0]["plugin"])
+        return replace(batch, stream=run.stream or self._label or batch.stream) if sink.separates_streams else batch
 
-        wanted, excluded = list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
+    def _check_stream(self, name: str) -> None:
+        if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
+            raise _build_refusal(f"a brace in the name of the stream {name!r}")
+        wanted, excluded = streams.list_stream_filters(self._spec.source, self._source)
         is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)
         is_excluded = any(streams.matches_stream(pattern, name) for pattern in excluded)
         if not is_wanted or is_excluded or streams.merge_stream_rules(self._spec, name).skip:
@@ -141,7 +144,7 @@ class SiteRules:
         tables = [*self._spec.transform, *streams.merge_stream_rules(self._spec, stream).transform]
         for index, table in enumerate(tables):
             is_policy = table["plugin"] == "schema" and table.get("fields") and table["new_fields"] != "evolve"
-            if is_policy and table.get("stream", "") in ("", stream):
+            if is_policy and table.get("stream", "").casefold() in ("", stream.casefold()):  # it may be the same table
                 later = [streams.bind_transform(self._registry, step) for step in tables[index + 1 :]]
                 if new := [name for name in names if not streams.may_have_field(name, table["fields"], later)]:
                     raise _build_refusal(f"the field {min(new)!r}, which its transform schema does not list")

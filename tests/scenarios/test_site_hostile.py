@@ -26,6 +26,7 @@ from node.remote import deliveries as wire
 from node.remote.session_calls import MAX_SESSION_BYTES
 from node.remote.streams import FrameReader, encode_frame
 from node.security.site_tokens import build_site_headers
+from node.services.sites.sealed_errors import PLACEHOLDER
 from plugins.encoding.batches import encode_batch
 from tests.node.services.sites.caller import SiteCaller, join_site
 from tests.plugins.databases import ScratchDatabase
@@ -76,6 +77,7 @@ class Intruder:
             answer = await got.read()
         assert PASSWORD.encode() not in answer
         assert PRIVATE.encode() not in answer
+        assert b"127.0.0.1" not in answer
         if got.status == 200:
             return msgspec.msgpack.decode(answer, type=wire.DeliveryReply)
         return str(msgspec.json.decode(answer)["type"].rpartition(":")[2])
@@ -293,7 +295,7 @@ async def test_a_site_reaches_no_other_task_or_session(company: Company) -> None
 
 
 async def test_a_site_reads_nothing(company: Company) -> None:
-    """`Intruder.post` also checks that no answer has the password or a value of another site."""
+    """`Intruder.post` also checks that no answer has the password, the sink's host or a value of another site."""
     site = await company.add_intruder()
     for path in ("/v1/tasks", "/v1/sites", "/v1/connections", "/v1/site/../tasks", "/v1/site/%2e%2e/tasks", "/metrics"):
         url = URL(site.caller.url + path, encoded=True)
@@ -310,6 +312,28 @@ async def test_a_site_reads_nothing(company: Company) -> None:
     outcome = await site.commit("open", write([{"id": 1, "item": sold[:4]}]))
     company.warehouse.run("DROP INDEX prefix")
     assert outcome.error or isinstance(outcome.answers[0], wire.Refusal)
+
+
+async def test_a_site_cannot_guess_the_password_from_masks(company: Company) -> None:
+    guesses = [PASSWORD[:4], PASSWORD[:-1], PASSWORD.upper()]
+    outcome = await (await company.add_intruder()).commit("sales", write([{"id": at} for at in guesses], Schema()))
+    letters = [answer.letter for answer in outcome.answers if isinstance(answer, wire.Refusal)]
+    assert [letter.record["id"] for letter in letters] == guesses
+    assert "***" not in str(letters)
+    site, wrong = await company.add_intruder(), replace(UPSERT, key=(PASSWORD[:-1],))
+    outcome = await site.deliver("sales", [begin(), begin(wrong)])
+    assert (outcome.code, outcome.error) == ("forbidden", PLACEHOLDER)
+
+
+async def test_only_the_main_mesh_reads_the_errors_of_the_sink(company: Company) -> None:
+    client = company.mesh.client
+    await client.add_connection("locked", str(URL(company.warehouse.url).with_user("loader")))
+    source = {"plugin": "sql", "connection": "till", "table": "sales"}
+    sink = {"plugin": "sql", "connection": "locked", "table": "sales"}
+    await client.submit_task({"name": "locked", "sites": {"kind": "shop"}, "source": source, "sink": sink})
+    await company.mesh.wait_for_report("honest", "locked", lambda at: '"loader" does not exist' in (at.error or ""))
+    await company.honest.wait_for_log(PLACEHOLDER)
+    assert "loader" not in company.honest.log.read_text()
 
 
 FORBIDDEN: dict[str, tuple[str, wire.SiteRun, Callable[[], wire.Write]]] = {
@@ -394,6 +418,7 @@ MALFORMED: dict[str, Callable[[], Sequence[object]]] = {
     "deep value": lambda: [begin(), write_value(b"\x91" * 100_000 + b"\x01")],
     "unknown value": lambda: [begin(), write_value(msgspec.msgpack.encode(Ext(99, b"")))],
     "broken BSON": lambda: [begin(), write_value(msgspec.msgpack.encode(Ext(9, b"\x05")))],
+    "sparse records": lambda: [begin(), write([{"id": at, f"f{at % 1000}": 1} for at in range(3000)])],
     "not Arrow": lambda: [begin(), write_raw(b"\xff" * 64, is_arrow=True)],
     "many nulls": lambda: [begin(), write_column(HUGE_LIST)],
 }
