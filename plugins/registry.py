@@ -110,8 +110,8 @@ class Registry:
 
     def get(self, kind: str, name: str) -> type[Any]:
         """Return the plugin class. Raises UnknownPlugin."""
-        if (plugin := self.find_plugin(kind, name)) is None:
-            entry = self._entries.get((kind, name))
+        entry = self._entries.get((kind, name))
+        if (plugin := (entry and entry.loaded) or self.find_plugin(kind, name)) is None:
             raise UnknownPlugin(kind, name, self.list_names(kind), None if entry is None else entry.error)
         return plugin
 
@@ -119,7 +119,7 @@ class Registry:
         """Return the plugin class, or None if there is no working plugin of this name."""
         if (entry := self._entries.get((kind, name))) is None:
             return build_buffer_class(name) if kind == "sink" and name.startswith(BUFFER_PREFIX) else None
-        return _load_plugin(kind, entry)
+        return entry.loaded or _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:
         """Return the class, or None if there is no working source of this name."""

@@ -267,12 +267,13 @@ def write_log(store: FileStore, log: PublishLog) -> bool:
     return store.create_exclusive(get_version_path(log.sequence), msgspec.json.encode(log))
 
 
-def import_markers(store: FileStore, log: PublishLog, *, everywhere: bool) -> bool:
+def import_markers(store: FileStore, log: PublishLog, *, everywhere: bool, skip_run: str = "") -> bool:
     """Add the runs that version 1.0.0 has published to the log, in memory. Returns whether there were any.
 
     Unless `everywhere` is set, it looks only at runs after the last one in the log.
     """
     known = {get_run_folder(run.run) for run in log.runs if run.complete}
+    known |= {get_run_folder(skip_run)} if skip_run else set()
     after = "" if everywhere or not log.runs else get_run_folder(log.runs[-1].run)
     folders = [folder for folder in list_run_folders(store) if folder >= after and folder not in known]
     if not log.sequence and len(folders) > 1:
@@ -300,10 +301,10 @@ def _import_marker(store: FileStore, log: PublishLog, folder: str) -> bool:
     return True
 
 
-def read_current_state(store: FileStore, *, everywhere: bool) -> PublishLog:
+def read_current_state(store: FileStore, *, everywhere: bool, skip_run: str = "") -> PublishLog:
     """Read the log, with the runs that version 1.0.0 has published since."""
     log = read_log(store)
-    import_markers(store, log, everywhere=everywhere)
+    import_markers(store, log, everywhere=everywhere, skip_run=skip_run)
     return log
 
 

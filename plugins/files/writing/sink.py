@@ -408,8 +408,10 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         except FileNotFoundError:  # another node is removing the folder of the run
             is_new = self._chain.create_folder(context.run, context.generation)
         commits = self._chain.read()
+        # Looking for a marker lists all shards of the run. A shard that a marker names has at least its seal.
+        skip_run = "" if commits or self._keeps_layout else context.run
         # read the log last: a publish changes it before it removes the chain
-        log = read_current_state(self._store, everywhere=self._keeps_layout)
+        log = read_current_state(self._store, everywhere=self._keeps_layout, skip_run=skip_run)
         self._published_columns = log.get_columns(context.generation) if self.keeps_columns else []
         self._published_end = self._find_published_end(log, is_new=is_new)
         end = self._published_end or ShardEnd.from_commits(commits)
