@@ -141,7 +141,7 @@ class TaskReader:
         if run is None:
             return None
         for shard in (*run.shards.list_begun_shards(), run.step):
-            if shard.error and shard.state in OPEN_STATES:
+            if shard.error and shard.state in OPEN_STATES and not shard.has_recovered:
                 where = "" if run.loaded else f"shard {shard.key}: "
                 return f"{where}{shard.error} (attempt {shard.attempt})"
         if run.loaded is not None:

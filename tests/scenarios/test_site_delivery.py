@@ -332,3 +332,30 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     await shops.mesh.wait_for_report("north", task, is_restore_reported)
     change("north")
     await shops.wait_until_equal(read_copy, read_tills)
+
+    async def has_no_slot() -> bool:
+        return not tills["south"].fetch_rows("SELECT 1 FROM pg_replication_slots WHERE database = current_database()")
+
+    client = shops.mesh.client
+    await client.relabel_site("south", {"test": "typo"})
+    await wait_until(has_no_slot, "the replication slot is dropped", 120, 0.2)
+    change("south")
+    await client.relabel_site("south", {"test": shops.label})
+    await shops.mesh.wait_for_report("south", task, lambda at: "--site south --full-refresh" in str(at.error))
+    await client.control_task(task, "run", {"full_refresh": True}, site="south")
+    await shops.wait_until_equal(read_copy, read_tills)
+    await shops.mesh.wait_for_report("south", task, lambda at: at.state == "running" and not at.error)
+
+    # The run never ends, so an error that it has overcome must not count either.
+    tills["south"].run(
+        "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE database = current_database()"
+    )
+    async with shops.sites["south"].open_client() as owner:
+
+        async def has_failed() -> bool:
+            return bool(await owner.list_errors(task, tenant="upstream"))
+
+        await wait_until(has_failed, "an attempt fails", 120, 0.2)
+    change("south")
+    await shops.wait_until_equal(read_copy, read_tills)
+    await shops.mesh.wait_for_report("south", task, lambda at: not at.error)

@@ -92,6 +92,11 @@ class LiveShard:
         else:
             self.stalled_attempts += 1
 
+    @property
+    def has_recovered(self) -> bool:
+        """Whether it has committed since its last error."""
+        return self.position != self._failed_position
+
     def release(self) -> None:
         """End the lease of a shard that is not done. It can be leased again, from its last known position."""
         self.state = "pending"

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from node.remote.deliveries import Mismatch, Published
 from node.services.upstream.buffer import Entry, LocalRun, Log, ResumeState
 
-_CAUSE = "the site was probably restored from a disk image, or cloned"
+_CAUSE = "the site was restored from a disk image, was cloned, or was assigned this task again"
 REBASED = (
     f"the sink has records that the site did not know of: {_CAUSE}. It continues from the position of the sink, and "
     "reads the {records} records of its buffer from the source again. If the source was restored too, run the task "

@@ -66,6 +66,8 @@ def redact_error(task: Task, code: str, text: str) -> str:
         details.append(f"the server answers with the status {code[5:]}")
     code = "records" if "set expect.records" in text else code
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
+    if "--full-refresh" in text:
+        cause += f"; `collect run {task.name} --site SITE --full-refresh` collects everything again"
     return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
 
 
@@ -83,7 +85,9 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,
     )
-    if error is not None:
+    if task.state == "running" and not task.reason and task.spec["source"].get("idle") == "never":
+        report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
+    elif error is not None:
         report.code, report.error = error.code, redact_error(task, error.code, error.reason)
     elif task.last_run == "failed":  # the next run has begun
         report.code, report.error = "failed", redact_error(task, "", task.last_error or "")

@@ -56,7 +56,7 @@ function renderNotices(task, why, comparison) {
 }
 
 function renderFailure(task, why) {
-  const isRetrying = task.state === 'running' && why.errors.some((error) => /\(attempt \d+\)/.test(error));
+  const isRetrying = task.state === 'running' && /\(attempt \d+\)/.test(task.reason);
   const hasFailed = !isStreaming(task) && (task.last_run === 'failed' || task.last_error);
   if (!isRetrying && !hasFailed) return null;
   const causes = isRetrying || !task.last_error ? why.errors : [task.last_error];
