@@ -123,6 +123,8 @@ def _encode_token(body: tuple[Any, ...]) -> str:
 
 
 def _decode_token_body(text: str) -> bytes:
+    if text.startswith("cs1-"):
+        raise BadToken("this is the token of a site: give it as --upstream, not as --join")
     if not text.startswith(PREFIX):
         raise BadToken(f"a join token begins with {PREFIX}: copy the whole token that a member printed")
     try:

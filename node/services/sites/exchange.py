@@ -105,6 +105,7 @@ class SiteExchange:
             verifier = bytes.fromhex(body.verifier)
         if len(verifier) != len(hash_credential("")):
             raise build_refusal(400, "malformed", "verifier must be 64 hexadecimal digits")
+        remedy = "get a new one at the main mesh with `collect sites add NAME`"
         if site is None or not hmac.compare_digest(site.token, hash_credential(body.secret.lower())):
             require_caught_up(self._host)
             reason = "is not known here: it is for another mesh, or a newer token has replaced it"
@@ -112,11 +113,11 @@ class SiteExchange:
             raise build_revoked_error(site)
         elif site.credential and site.credential != verifier:
             reason = "was already used, and works only once"
+            remedy += f", or with `collect sites add {site.name} --replace` if this computer replaces that site"
         elif not site.credential and site.expires <= time.time():
             reason = "has expired"
         else:
             return site, verifier
-        remedy = "get a new one at the main mesh with `collect sites add NAME`"
         raise build_refusal(401, "site-token", f"the site's token {reason}; {remedy}")
 
     @post(SYNC_PATH, open=True, body=SyncRequest, problems=(409, 429, 503))

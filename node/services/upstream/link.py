@@ -194,7 +194,8 @@ def _explain_failure(error: Exception) -> str:
     """Say why a request has no answer. The text of aiohttp is avoided, because it may quote the proxy's password."""
     match error:
         case aiohttp.ClientHttpProxyError(status=status):
-            remedy = "check the user and the password in its URL" if status == 407 else "let it connect to this address"
+            is_login = status in (401, 407)
+            remedy = "check the user and the password in its URL" if is_login else "let it connect to this address"
             return f"the proxy answers HTTP {status} ({remedy})"
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
             reason = getattr(cause, "verify_message", "it is not valid")

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import Iterable
 
+from structlog import get_logger
+
 from node.security.site_tokens import build_client_context
 from node.service import Service, ServiceHost
 from node.services.upstream.agent import UpstreamAgent
@@ -10,6 +12,8 @@ from node.services.upstream.forwarder import Forwarder
 from node.services.upstream.link import HttpsLink
 from node.services.upstream.startup import accept_token
 from node.services.upstream.state import load_state
+
+log = get_logger(__name__)
 
 
 class UpstreamService(Service):
@@ -34,6 +38,8 @@ class UpstreamService(Service):
         if not self._state.name:
             return
         config = self.host.config
+        allowed = ", ".join(config.upstream.connections) or "none; allow one with --allow-connection NAME"
+        log.info("this node is a site", site=self._state.name, allowed_connections=allowed)
         context = build_client_context(self._state.authority, config.upstream.ca_file or config.network.ca_file)
         async with self._link.open_session(context), asyncio.TaskGroup() as group:
             group.create_task(self.agent.run())
