@@ -310,7 +310,8 @@ class AsyncClient(Connection):
 
     async def would_lose_state(self, plan: SubmitPlan) -> bool:
         """Check whether applying the changes of a plan would make its task lose a cursor or its coverage."""
-        return bool(plan.anew and plan.task and (task := await self.get_task(plan.task)).mode != "full" and task.run)
+        task = await self.get_task(plan.task) if plan.anew and plan.task else None
+        return task is not None and task.mode != "full" and (task.run is not None or "sites" in task.spec)
 
     async def check_removed_sinks(self, spec: dict[str, Any], label: str = "the task file") -> list[str]:
         """Return a warning for each sink that is no longer among the `sinks` of `spec`. Its task keeps running."""

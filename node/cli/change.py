@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -24,7 +25,7 @@ from node.cli.session import (
     parse_value,
     report_refusals,
 )
-from node.cli.sites import fetch_site_summaries
+from node.cli.sites import confirm_unassignment, fetch_site_summaries
 from node.cli.spec_files import Specs, read_spec_files
 from node.problems import build_validation_error
 from node.spec.problems import InvalidSpec, diff_specs
@@ -87,6 +88,9 @@ def apply_files(
         if not isinstance(spec.get("name"), str):
             raise UsageError(f"{label}: the task has no name, so it cannot be found again; add one")
     tasks = [task for label, spec in specs for task in expand_sinks(label, spec)]
+    for _, spec in tasks:
+        if isinstance(spec.get("sites"), dict) and (lost := call_mesh(endpoint, partial(_list_lost_sites, spec))):
+            confirm_unassignment([spec["name"]], lost, yes=yes)
     if not yes and (losses := call_mesh(endpoint, lambda client: _list_state_losses(client, tasks))):
         print("\n".join(losses))
         ask_confirmation("forget cursor and coverage, and collect everything again?")
@@ -108,6 +112,16 @@ def expand_sinks(label: str, spec: dict[str, Any]) -> Specs:
     except InvalidSpec as error:
         raise build_refusal_error(label, build_validation_error(error.items).problem) from None
     return [(f"{label}: {task['name']}" if "sinks" in spec else label, task) for task in tasks]
+
+
+async def _list_lost_sites(spec: dict[str, Any], client: AsyncClient) -> list[str]:
+    """List the sites that run a task now, but do not match its new `sites`."""
+    try:
+        (plan,) = await client.plan_task(spec)
+        sites = await client.list_sites(task=plan.task, tenant=plan.tenant) if plan.task else []
+    except ProblemError:  # it is reported when the file is applied
+        return []
+    return [site.name for site in sites if not spec["sites"].items() <= site.labels.items()]
 
 
 async def _list_state_losses(client: AsyncClient, specs: Specs) -> list[str]:

@@ -14,6 +14,7 @@ from collect_node.schema.tasks import Run, Shard
 from node.cli.failures import CommandError, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, call_mesh
+from node.cli.sites import require_local_runs
 from node.error_summary import summarize_errors
 
 MAX_SLOWEST_SHARDS = 5
@@ -67,6 +68,7 @@ def report_run(
 
 async def _build_report(client: AsyncClient, ref: str, wanted: str | None, tenant: str | None) -> RunReport:
     task = await client.get_task(ref, tenant=tenant)
+    require_local_runs(task)
     runs = await client.list_runs(task.id)
     run = next((other for other in runs if other.id == wanted), None) if wanted else task.run
     if run is None and wanted:

@@ -45,7 +45,7 @@ from node.cli.session import (
     ask_confirmation,
     call_mesh,
 )
-from node.cli.sites import MAX_ROWS, print_sites
+from node.cli.sites import MAX_ROWS, print_sites, require_local_runs
 from node.error_summary import summarize_errors
 from node.spec.units import format_duration
 
@@ -142,6 +142,8 @@ def show_task(
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
+    if runs or shards or coverage:
+        require_local_runs(call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))[0])
     for part in parts:
         if len(parts) > 1:
             print(f"\n{part}:" if part != parts[0] else f"{part}:")

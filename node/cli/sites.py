@@ -13,12 +13,13 @@ from collect_node.schema.sites import Site, SiteTask
 from collect_node.schema.tasks import Task
 from collect_node.site_status import (
     describe_task_state,
+    format_names,
     format_summary,
     list_problem_lines,
     sort_sites,
     summarize_sites,
 )
-from node.cli.failures import UsageError, sanitize_text
+from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.output import (
     OutputFormat,
     format_pairs,
@@ -162,12 +163,13 @@ def label_site(
     /,
     *labels: Annotated[str, Parameter(name="key=value")],
     remove: RepeatedOption = (),
+    yes: Yes = False,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Set or remove labels of a site. It then starts and stops tasks accordingly.
 
-    For example:
+    On a terminal, you are asked first if the site would lose a task. For example:
 
         collect sites label hamburg size=large --remove country
 
@@ -179,14 +181,19 @@ def label_site(
     if not changes:
         raise UsageError(f"name a label to set or to --remove, such as: collect sites label {name} kind=shop")
 
-    async def relabel(client: AsyncClient) -> Site:
+    async def list_lost_tasks(client: AsyncClient) -> list[str]:
         before = await client.get_site(name)
         if unknown := [key for key in remove if key not in before.labels]:
             known = _format_labels(before) or "none"
             raise UsageError(sanitize_text(f"{name} has no label with the key {unknown[0]!r}; its labels: {known}"))
-        return await client.relabel_site(name, changes)
+        after, selectors = before.labels | changes, {}
+        for task in before.tasks:
+            selectors[task.name] = (await client.get_task(task.task)).spec["sites"]
+        return [task for task, wanted in selectors.items() if not wanted.items() <= after.items()]
 
-    site = call_mesh(endpoint, relabel)
+    if lost := call_mesh(endpoint, list_lost_tasks):
+        confirm_unassignment(lost, [name], yes=yes)
+    site = call_mesh(endpoint, lambda client: client.relabel_site(name, changes))
     if output == "table":
         print(sanitize_text(f"{site.name}: {_format_labels(site) or 'no labels'}; {_describe_assignments(site)}"))
     else:
@@ -198,7 +205,8 @@ def revoke_site(
 ) -> None:
     """Refuse a site from now on. The rows that it has delivered stay.
 
-    To let it join again, run `collect sites add` with the same name. For example:
+    The site pauses its tasks, but keeps its buffer and its replication slots. To let it join again, run
+    `collect sites add` with the same name. For example:
 
         collect sites revoke hamburg
     """
@@ -265,6 +273,24 @@ async def fetch_site_summaries(client: AsyncClient, tasks: Iterable[Task]) -> No
         if "sites" in task.spec:
             read = await client.get_task(task.id)
             task.sites, task.warnings = read.sites, list(dict.fromkeys([*task.warnings, *read.warnings]))
+
+
+def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: bool) -> None:
+    """Warn that sites are about to lose tasks. On a terminal, ask too: a typo in a label cannot be undone."""
+    print_warning(
+        f"{format_names(sites)} will no longer run {format_names(tasks)}; "
+        "a site then deletes the undelivered records and the replication slot of such a task"
+    )
+    if not yes and sys.stdin.isatty():
+        ask_confirmation("continue?")
+
+
+def require_local_runs(task: Task) -> None:
+    """Refuse to show the runs or the cursor of a task with `sites`. They would seem to be empty."""
+    if "sites" in task.spec:
+        name = task.name or task.id
+        remedy = f"`collect show {name}` shows how far each is; for more, run this command there with --tenant upstream"
+        raise CommandError(sanitize_text(f"each site keeps its own runs and cursor of {name}; {remedy}"))
 
 
 def refuse_waiting(name: str, remedy: str = "leave out --wait; ") -> UsageError:

@@ -14,6 +14,7 @@ from collect_node.schema.tasks import Coverage, Task
 from node.cli.failures import CommandError, UsageError
 from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, Yes, ask_confirmation, call_mesh, parse_value
+from node.cli.sites import require_local_runs
 
 
 def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -23,6 +24,7 @@ def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAU
 
         collect state get orders > orders.json
     """
+    require_local_runs(call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant)))
     print_result(call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
 
 

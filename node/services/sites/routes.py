@@ -157,6 +157,8 @@ class SiteRoutes:
         invitation.command = f"collect-node --upstream {invitation.token}"
         if not site.urls and all(is_loopback(urlsplit(url).hostname or "") for url in urls):
             invitation.warnings.append("only a site on this host can reach this address; for others, set sites.bind")
+        if body.replace and before is None:
+            invitation.warnings.append(f"there was no site {site.name} to replace, so this is a new one")
         return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})
 
     def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:

@@ -106,6 +106,8 @@ def _describe_task(
     backlog, site_now = report.backlog, seen.report.at + max(0.0, now - seen.reported_at)
     task.state, task.last_run = report.state, report.last_run or None
     task.backlog_records, task.backlog_bytes = backlog.records, backlog.bytes
+    if not backlog.records and report.lag is not None:
+        task.backlog_bytes = 0  # an idle change stream always has a few checkpoints in the buffer
     task.delivered_records, task.dead_letters = backlog.delivered_records, report.dead_letters
     task.error = insert_name("; ".join(filter(None, (report.error, backlog.error))), site.name) or None
     task.blocked = backlog.blocked or report.state == "refused"

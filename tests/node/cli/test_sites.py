@@ -103,6 +103,30 @@ def test_commands_reach_one_site_and_never_wait(collect: Collect, mesh: RunningN
     collect("pause --all --site one", USAGE)
 
 
+def test_a_change_that_costs_sites_their_state_is_announced(
+    collect: Collect, mesh: RunningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task = build_task("tides", {"kind": "buoy"}) | {"mode": "incremental", "incremental": {"field": "id"}}
+    Path("task.json").write_text(json.dumps(task))
+    collect("submit task.json")
+    start_site(mesh, "elbe", "buoy", "tides", lag=0, backlog=Backlog(bytes=900))
+    assert "900 B" not in collect("show tides")
+    for line in ("task report tides", "state get tides", "show tides --runs", "show tides --coverage"):
+        assert "each site keeps its own runs" in collect(line, FAILED)
+    assert "no site elbee to replace" in collect("sites add elbee --replace")
+    Path("task.json").write_text(json.dumps(task | {"incremental": {"field": "at"}}))
+    assert "collect everything again?" in collect("task apply task.json", USAGE)
+
+    Path("task.json").write_text(json.dumps(task | {"sites": {"kind": "bouy"}}))
+    with monkeypatch.context() as terminal:
+        terminal.setattr("sys.stdin.isatty", lambda: True)
+        terminal.setattr("builtins.input", lambda _: "n")
+        for line in ("task apply task.json", "sites label elbe kind=bouy", "sites label elbe --remove kind"):
+            assert "elbe will no longer run tides" in collect(line, FAILED)
+        assert "its tasks: tides" in collect("sites label elbe size=s")
+    assert "elbe will no longer run tides" in collect("sites label elbe kind=wreck")
+
+
 def test_a_thousand_sites_stay_readable(capsys: pytest.CaptureFixture[str]) -> None:
     offline = {"state": "offline", "status": "offline", "problems": [SiteProblem(status="offline", text="offline")]}
     online = {"state": "online", "status": "online"}
