@@ -7,10 +7,11 @@ import msgspec
 
 from collect_node.plugin import Source
 from collect_node.plugin.changes import SlotSize
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import Seconds, TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
 from node.calls import Call, handles
+from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.change_rules import format_owner
@@ -22,6 +23,13 @@ from sharding.ownership import NO_TOKEN
 
 RELEASE_TIMEOUT = 12.0
 """Seconds. The answer must come before a client gives up."""
+SLOT_LAG = Setting(
+    "alerts.slot_lag",
+    Seconds,
+    1800.0,
+    "How far a task with change data capture may be behind before it raises an alert.",
+    title="Allowed replication lag",
+)
 _DATABASE_KEYS = ("plugin", "url", "connection", "connection_url")
 
 

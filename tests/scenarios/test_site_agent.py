@@ -163,7 +163,7 @@ async def test_postgresql_is_read_only_and_its_slot_is_watched(tmp_path: Path, p
         for name, (query, _) in queries.items():
             await client.submit_task(build_task(name, {"query": query}))
         await client.submit_task(build_task("plain", {"query": "SELECT id, random() AS r, now() AS at FROM sales"}))
-        changes = {"plugin": "postgresql-changes", "table": "sales"}
+        changes = {"plugin": "postgresql-changes", "table": "sales", "idle_timeout": "never"}
         await client.submit_task(build_task("sales", changes, mode="incremental"))
         for name, (_, text) in queries.items():
             assert text in str((await mesh.wait_for_report("rome", name, lambda seen: seen.error)).error)

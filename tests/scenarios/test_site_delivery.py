@@ -333,29 +333,42 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     change("north")
     await shops.wait_until_equal(read_copy, read_tills)
 
+
+async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops, postgresql_logical: str) -> None:
+    till, mesh = ScratchDatabase(postgresql_logical), shops.mesh
+    slots = "FROM pg_replication_slots WHERE database = current_database()"
+    till.run("CREATE TABLE sales (id serial PRIMARY KEY, item text, price float8)")
+    site = await shops.open_shop("west", till.url)
+    source = {"plugin": "postgresql-changes", "connection": "till", "idle_timeout": "never"}
+    task = await shops.submit("sales", shops.build_sink("{stream}"), source=source, mode="incremental")
+
+    def read_till() -> Rows:
+        return [("west", *row.values()) for row in till.fetch_rows("SELECT * FROM sales ORDER BY id")]
+
+    async def sell_and_recover() -> None:
+        till.run("INSERT INTO sales (item, price) VALUES ('tea', 2.5)")
+        await shops.wait_until_equal(lambda: shops.read_table("sales"), read_till)
+        await mesh.wait_for_report("west", task, lambda at: at.state == "running" and not at.error)
+
     async def has_no_slot() -> bool:
-        return not tills["south"].fetch_rows("SELECT 1 FROM pg_replication_slots WHERE database = current_database()")
+        return not till.fetch_rows(f"SELECT 1 {slots}")
 
-    client = shops.mesh.client
-    await client.relabel_site("south", {"test": "typo"})
+    await sell_and_recover()
+    await mesh.client.relabel_site("west", {"test": "typo"})
     await wait_until(has_no_slot, "the replication slot is dropped", 120, 0.2)
-    change("south")
-    await client.relabel_site("south", {"test": shops.label})
-    await shops.mesh.wait_for_report("south", task, lambda at: "--site south --full-refresh" in str(at.error))
-    await client.control_task(task, "run", {"full_refresh": True}, site="south")
-    await shops.wait_until_equal(read_copy, read_tills)
-    await shops.mesh.wait_for_report("south", task, lambda at: at.state == "running" and not at.error)
+    await mesh.client.relabel_site("west", {"test": shops.label})
+    await mesh.wait_for_report("west", task, lambda at: "--site west --full-refresh" in str(at.error))
+    await mesh.client.control_task(task, "run", {"full_refresh": True}, site="west")
+    await sell_and_recover()
 
-    # The run never ends, so an error that it has overcome must not count either.
-    tills["south"].run(
-        "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE database = current_database()"
-    )
-    async with shops.sites["south"].open_client() as owner:
+    async with site.open_client() as owner:
 
         async def has_failed() -> bool:
+            till.run(f"SELECT pg_terminate_backend(active_pid) {slots}")
             return bool(await owner.list_errors(task, tenant="upstream"))
 
-        await wait_until(has_failed, "an attempt fails", 120, 0.2)
-    change("south")
-    await shops.wait_until_equal(read_copy, read_tills)
-    await shops.mesh.wait_for_report("south", task, lambda at: not at.error)
+        await wait_until(has_failed, "an attempt fails", 120, 1)
+        await sell_and_recover()
+        await owner.change_settings({"alerts.slot_lag": 1})
+    await mesh.client.control_task(task, "pause")
+    await mesh.wait_for_report("west", task, lambda at: "log of the source is growing" in str(at.warnings))

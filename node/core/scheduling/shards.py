@@ -95,7 +95,7 @@ class LiveShard:
     @property
     def has_recovered(self) -> bool:
         """Whether it has committed since its last error."""
-        return self.position != self._failed_position
+        return bool(self.position != self._failed_position)
 
     def release(self) -> None:
         """End the lease of a shard that is not done. It can be leased again, from its last known position."""

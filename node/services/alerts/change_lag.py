@@ -18,9 +18,8 @@ from node.execution.change_rules import format_owner
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.alerts.settings import SLOT_LAG
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
-from node.source_slots import SourceReleases
+from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.companions import is_companion
 from node.spec.units import format_duration
 from sharding.ids import TaskId

@@ -9,6 +9,7 @@ from yarl import URL
 from collect_node.schema.alerts import Severity, ShortText
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
+from node.source_slots import SLOT_LAG
 from node.spec import units
 from node.spec.model import RequestBody
 
@@ -143,13 +144,6 @@ STALLED_AFTER = Setting(
     180.0,
     "How long a run may make no progress before it raises an alert.",
     title="Time until stalled",
-)
-SLOT_LAG = Setting(
-    "alerts.slot_lag",
-    Seconds,
-    1800.0,
-    "How far a task with change data capture may be behind before it raises an alert.",
-    title="Allowed replication lag",
 )
 LINK = Setting(
     "alerts.link",

@@ -37,7 +37,7 @@ from node.services.upstream.link import HttpsLink
 from node.services.upstream.reports import explain_log_risk
 from node.services.upstream.state import Invitation, SiteState, save_state
 from node.services.upstream.tasks import AssignedTasks
-from node.source_slots import SourceReleases
+from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.assignments import derive_local_name
 from node.spec.units import format_duration
 
@@ -170,7 +170,9 @@ class UpstreamAgent:
             local = self._state.tasks.get(report.task)
             task = self._tasks.tasks.get(local.id) if local else None
             is_stopped = report.state == "refused" or report.task in self._state.orphans
-            is_held = self.is_buffer_full or self._state.halted or is_stopped
+            is_idle = report.state not in ("pending", "scheduled", "running")
+            is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(SLOT_LAG)
+            is_held = self.is_buffer_full or self._state.halted or is_stopped or is_forgotten
             if (
                 task
                 and is_held
