@@ -247,6 +247,7 @@ async def test_only_records_that_no_run_collects_cause_a_warning(mesh: SiteMesh)
         source, sink = {"plugin": "jsonl", "path": f"{name}.txt", "min_age": 0}, {"plugin": "jsonl", "path": name}
         await mesh.client.submit(spec | {"name": name, "source": source, "sink": sink})
         run = (await wait_for_run(site, name)).run
-        assert run is not None and run.records.dropped
+        assert run is not None
+        assert run.records.dropped
         report = await mesh.wait_for_report(site.name, name, lambda at: at.state == "succeeded")
         assert any("left out" in warning for warning in report.warnings) == (name == "unusable")
