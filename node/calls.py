@@ -133,6 +133,12 @@ class ChangeAssignedTask(Call[Task], name="assigned-change"):
     options: dict[str, Any] = {}
 
 
+class NoteAssignedAlert(Call[None], name="assigned-alert"):
+    """Alerts -> upstream: a plugin has raised an alert about the task with this id."""
+
+    id: str
+
+
 class SortedTasks(msgspec.Struct):
     """`more`: the node has too many matching tasks to sort them all."""
 

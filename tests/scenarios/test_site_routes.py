@@ -236,7 +236,7 @@ async def test_an_edit_during_an_outage_discards_no_records_silently(mesh: SiteM
     await mesh.client.control_task("list", "run", {"accept_sink": True})
     await wait_for_rows(mesh, lambda: read_sqlite(root / "list.db"), newer)
     for name in sources:
-        await mesh.wait_for_report(site.name, name, lambda at: "discarded those 2 records" in " ".join(at.warnings))
+        await mesh.wait_for_report(site.name, name, lambda at: "discarded it (records: 2)" in " ".join(at.warnings))
 
 
 async def test_only_records_that_no_run_collects_cause_a_warning(mesh: SiteMesh) -> None:
@@ -251,3 +251,20 @@ async def test_only_records_that_no_run_collects_cause_a_warning(mesh: SiteMesh)
         assert run.records.dropped
         report = await mesh.wait_for_report(site.name, name, lambda at: at.state == "succeeded")
         assert any("left out" in warning for warning in report.warnings) == (name == "unusable")
+
+
+async def test_an_alert_during_an_outage_reaches_the_main_mesh(mesh: SiteMesh) -> None:
+    site, source = mesh.sites[1], {"plugin": "sql", "connection": "till", "schema": "main"}
+    for table in ("kept", "vanishing"):
+        create_table([site], table)
+        insert_rows(site, table)
+    sink = {"plugin": "sqlite", "path": "all.db", "table": "{stream}"}
+    await mesh.client.submit({"name": "all", "sites": {"city": site.name}, "source": source, "sink": sink})
+    assert not (await mesh.wait_for_report(site.name, "all", lambda at: at.state == "succeeded")).warnings
+    site.cut_link()
+    run_sql(site.root / "till.db", "DROP TABLE vanishing")
+    await run_at_site(site, "all")
+    await site.kill()
+    await site.start()
+    site.restore_link()
+    await mesh.wait_for_report(site.name, "all", lambda at: "raised an alert" in " ".join(at.warnings))

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from collect_node.schema.alerts import AlertExample
-from node.calls import handles
+from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime
 from node.error_summary import normalize_error
 from node.execution.plugin_calls import RaiseAlert
@@ -12,6 +12,7 @@ from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts.settings import WAIT
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
+from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import parse_task_id
 
 ALERT_TTL = 3600.0
@@ -35,6 +36,8 @@ class PluginAlerts:
         """Pass a plugin's alert to the steward, or else keep it here. A trial is not a task, so it raises no alert."""
         if (task := parse_task_id(call.task)) is None:
             return
+        if call.tenant == UPSTREAM:
+            await self._host.rpc.call_local(NoteAssignedAlert(call.task))
         alert = KeepAlert(call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical)
         steward = self._host.core.find_steward(task.slot) or self._host.core.me
         try:

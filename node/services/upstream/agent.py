@@ -29,6 +29,7 @@ from collect_node.schema.sites import (
     SyncRequest,
     TaskReport,
 )
+from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime
 from node.problems import Refused
 from node.security.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
@@ -57,6 +58,8 @@ FULL_SECONDS = 25.0
 """The buffer counts as full for this long after collection has last waited for room."""
 RETENTION_INTERVAL = 300.0
 """Seconds between two questions to a source about how long it keeps its log."""
+ALERT_SECONDS = 3600.0
+"""Seconds for which reports mention the alert of a plugin, counted from the first that reaches the main mesh."""
 MAX_CLOCK_ERROR = 300.0
 """Seconds by which the clock of a site may be wrong without a warning."""
 MAX_URLS, MAX_DEPTH = 16, 64
@@ -114,6 +117,14 @@ class UpstreamAgent:
     async def refresh_stream(self, task: str, stream: str) -> None:
         """End the run of a local task, and collect one stream again; "" for all. Raises Refused."""
         await self._tasks.refresh_stream(task, stream)
+
+    @handles
+    async def _note_alert(self, call: NoteAssignedAlert) -> None:
+        for local in self._state.tasks.values():
+            if local.id == call.id and not local.has_new_alert:
+                local.has_new_alert = True
+                with contextlib.suppress(OSError):  # it is reported all the same
+                    self._save_state()
 
     def announce_assignments(self) -> None:
         """Tell the forwarder which local task belongs to which assignment."""
@@ -255,6 +266,8 @@ class UpstreamAgent:
             answer = decode_answer(body)
             self._clock_error = 0.0 if answer.at is None else time.time() - answer.at
             self._store_answer(answer)
+            for local in (local for local in state.tasks.values() if local.has_new_alert):
+                local.has_new_alert, local.alert_until = False, time.time() + ALERT_SECONDS
             if self._outage or self._link.headers is None:
                 log.info("connected to the main mesh", site=state.name, url=self._link.url)
                 self._link.headers = headers

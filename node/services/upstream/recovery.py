@@ -20,7 +20,7 @@ ACCEPTED = (
 RESTARTED = "the sink has records from another installation of this site; a new run replaces them"
 DISCARDED = (
     "the task has started over, and the sink did not take what the site had collected before. The site has discarded "
-    "those {records} records. Any that the source no longer has, such as the changes of a history, are missing"
+    "it (records: {records}). What the source no longer has, such as the changes of a history, is missing"
 )
 
 

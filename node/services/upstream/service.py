@@ -26,7 +26,7 @@ class UpstreamService(Service):
         self._link = HttpsLink(config.proxy)
         self.agent = UpstreamAgent(host, self._link, self._state)
         self.agent.forwarder = self._forwarder = Forwarder(host, self._link, self.agent)
-        self.parts = (self._forwarder,)
+        self.parts = (self._forwarder, self.agent)
         if self._state.name:
             self.agent.begin_instance()
             self.agent.announce_assignments()

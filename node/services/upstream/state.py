@@ -28,6 +28,7 @@ class LocalTask(msgspec.Struct, kw_only=True):
     - `applied`: the assignment as far as it has been carried out.
     - `paused`: the site has paused the task. A pause by the site's owner does not count.
     - `notice`: why the last command of the main mesh had no effect, or what an edit has left at the source.
+    - `has_new_alert`: a plugin has raised an alert since the last report. `alert_until`: reports mention it until then.
     """
 
     id: str
@@ -35,6 +36,8 @@ class LocalTask(msgspec.Struct, kw_only=True):
     applied: Assignment
     paused: bool = False
     notice: str = ""
+    has_new_alert: bool = False
+    alert_until: float = 0.0
 
 
 class SiteState(msgspec.Struct, kw_only=True):

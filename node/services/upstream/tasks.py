@@ -42,6 +42,10 @@ RELEASE_INTERVAL, RELEASE_PATIENCE = 30.0, 30 * 86_400.0
 """Seconds between two attempts to drop a replication slot, and until the last one."""
 _NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
+_ALERTED = (
+    "the task has raised an alert, for example about rows or tables that its source no longer has; the message may "
+    "quote records, so it stays at the site: see `collect alert list` there, or the log of the node"
+)
 _WITHDRAWN = (
     "the task ran here before, but the setup of the site has changed, for example by a start without "
     "--allow-connection. The task is paused, keeps its position and its buffer, and continues once this is corrected"
@@ -287,6 +291,8 @@ class AssignedTasks:
             report = TaskReport(task=assignment.task, state="paused" if assignment.paused else "pending")
         else:
             report = describe_task(assignment.task, self.tasks[local.id], self._errors.get(local.id))
+            if local.has_new_alert or local.alert_until > time.time():
+                report.warnings.insert(0, _ALERTED)
             report.warnings += filter(None, [local.notice])
             if assignment.paused and local.paused:  # also a task that has ended
                 report.state = "paused"
