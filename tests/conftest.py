@@ -22,9 +22,10 @@ from tests.distribution import distribute_tests
 
 pytest_plugins = ["tests.servers"]
 
-settings.register_profile("here", deadline=None)  # how long an example takes is the machine's affair
-settings.register_profile("repeatable", settings.get_profile("here"), derandomize=True, database=None)
-settings.load_profile("repeatable" if os.environ.get("REQUIRE_ALL") else "here")  # a commit passes or fails for good
+# Every run draws the same examples, so that a commit passes or fails for good. `make fuzz` explores others.
+settings.register_profile("explore", deadline=None, print_blob=True)
+settings.register_profile("repeatable", settings.get_profile("explore"), derandomize=True, database=None)
+settings.load_profile("repeatable")
 
 # A shell starts background jobs with SIGINT ignored, and their children inherit that. Some tests press Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
