@@ -22,6 +22,7 @@ __all__ = [
     "ProblemError",
     "RunFailed",
     "RunResult",
+    "Unconfirmed",
     "Unreachable",
     "WaitTimeout",
     "copy",
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
         NotInstalled,
         ProblemError,
         RunFailed,
+        Unconfirmed,
         Unreachable,
         WaitTimeout,
     )

@@ -6,6 +6,7 @@ from typing import Any, Self
 
 import msgspec
 
+from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.tasks import Problem, ProblemItem
 
 
@@ -57,6 +58,21 @@ def build_refusal(
 ) -> Refused:
     """Build a `Refused` to raise. `retry_after`: seconds until a retry makes sense."""
     return Refused(build_problem(status, kind, detail, errors=errors), retry_after=retry_after)
+
+
+def require_confirmation(losses: Sequence[Loss], *, confirmed: bool) -> None:
+    """Raise Refused 428 if an action would destroy data, and its sender has not confirmed that.
+
+    Every operation that can destroy data calls this before it changes anything. The clients show the `detail` of the
+    refusal, ask, and repeat the request with `yes=true`.
+    """
+    if losses and not confirmed:
+        remedy = "nothing was changed; to accept this, repeat the request with the query parameter yes=true"
+        errors = [ProblemItem(pointer="", message="is not confirmed", remedy=remedy)]
+        problem = build_problem(
+            UNCONFIRMED, "unconfirmed", describe_losses(losses), errors=errors, title="Confirmation required"
+        )
+        raise Refused(msgspec.structs.replace(problem, losses=list(losses)))
 
 
 def build_not_found(detail: str) -> Refused:

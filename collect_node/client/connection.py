@@ -19,11 +19,12 @@ from urllib.parse import urlencode, urlsplit
 import msgspec
 
 from collect_node.client.contexts import resolve_target
-from collect_node.client.errors import InvalidInput, ProblemError, Unreachable
+from collect_node.client.errors import InvalidInput, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.sse import read_frames
 from collect_node.client.tokens import find_token
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.cluster import Event, Node
+from collect_node.schema.losses import UNCONFIRMED
 from collect_node.schema.tasks import Problem
 
 if TYPE_CHECKING:
@@ -458,7 +459,13 @@ def _add_doubt(failure: ProblemError, doubt: str) -> ProblemError:
     """Append `doubt` to the text of a refusal, unless the refusal already says that something has changed."""
     if not failure.problem.state_changed:
         failure.problem.detail += doubt
-    return ProblemError(failure.problem, retry_after=failure.retry_after)
+    return _build_error(failure.problem, failure.retry_after)
+
+
+def _build_error(problem: Problem, retry_after: float | None) -> ProblemError:
+    if problem.status == UNCONFIRMED and problem.losses:
+        return Unconfirmed(problem)
+    return ProblemError(problem, retry_after=retry_after)
 
 
 def _decode_response(body: bytes, shape: type[T]) -> T:
@@ -476,7 +483,7 @@ def _decode_problem(response: "aiohttp.ClientResponse", content: bytes) -> Probl
         answer = f"{response.url.origin()} answered {response.status} {response.reason}"
         problem = _build_unexpected_problem(response.status, f"{answer}, but is not a collect-node; check the URL")
     retry_after = response.headers.get("Retry-After", "")
-    return ProblemError(problem, retry_after=float(retry_after) if retry_after.isdigit() else None)
+    return _build_error(problem, float(retry_after) if retry_after.isdigit() else None)
 
 
 def _build_unexpected_problem(status: int, detail: str) -> Problem:

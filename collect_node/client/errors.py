@@ -57,6 +57,21 @@ class ProblemError(ClientError):
         super().__init__(text)
 
 
+class Unconfirmed(ProblemError):
+    """The request would destroy data, so nothing was changed. Repeat the call with `yes=True` to accept that.
+
+    Attributes:
+        losses: What it would destroy, with the tables and the numbers of rows.
+
+    """
+
+    def __init__(self, problem: Problem) -> None:
+        super().__init__(problem)
+        self.losses = problem.losses
+        self.remedy = "pass yes=True to accept this"
+        self.args = (f"{problem.detail}\nNothing was changed; {self.remedy}",)
+
+
 class Unreachable(ClientError):
     """None of the nodes in `urls` answered. The message says why, and whether a change may have been carried out."""
 

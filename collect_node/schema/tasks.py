@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from collect_node.schema.losses import Loss
 from collect_node.schema.sites import SiteSummary
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
@@ -335,7 +336,10 @@ class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Problem(msgspec.Struct, kw_only=True):
-    """An error response (RFC 9457). `state_changed` is true if the failed request has changed something."""
+    """An error response (RFC 9457). `state_changed` is true if the failed request has changed something.
+
+    With status 428, `losses` lists what the request would destroy. Repeat it with `yes=true` to accept that.
+    """
 
     type: str
     title: str
@@ -344,6 +348,7 @@ class Problem(msgspec.Struct, kw_only=True):
     request_id: str = ""
     state_changed: bool = False
     errors: list[ProblemItem] = []
+    losses: list[Loss] = []
 
 
 class RejectedLine(msgspec.Struct, kw_only=True):

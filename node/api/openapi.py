@@ -80,6 +80,8 @@ def _describe_operation(route: Route, schema_by_type: dict[str, Any]) -> dict[st
         "security": [] if route.open else [{"token": [route.role]}],
         "x-scope": "shared" if route.open else route.scope,
     }
+    if route.destroys is not None:
+        operation["x-destroys"] = route.destroys
     if route.signature.description:
         operation["description"] = route.signature.description
     if route.body is not None:

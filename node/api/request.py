@@ -110,6 +110,11 @@ _IDEMPOTENCY_KEY = Param(
 
 GivenKey = Annotated[str | None, Meta(pattern=r"^[!-~]{1,128}$"), _IDEMPOTENCY_KEY]
 """The Idempotency-Key that the client sent. Give the argument the default None."""
+Confirmed = Annotated[
+    bool,
+    Param("Accept that data is destroyed. Without it, the answer is 428 and lists the `losses`.", "yes"),
+]
+"""For a route with `destroys=True`: pass it to `require_confirmation`. Give the argument the default False."""
 NameParam = Annotated[Name, Param(error="is 1 to 63 of a-z, 0-9 and -")]
 """A parameter that holds the name of a tenant, or a name of the same form."""
 PageSize = Annotated[int, Meta(ge=1, le=MAX_LIMIT), Param("The maximum number of items in the answer.")]

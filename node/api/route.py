@@ -15,6 +15,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.access import Role
+from collect_node.schema.losses import UNCONFIRMED
 from node.api.request import Nothing, check_parameters, read_typed_body
 from node.api.response import JSON, NDJSON, Reply, respond_json, respond_list
 from node.api.signature import Param, RequestSignature
@@ -36,6 +37,8 @@ class RouteOptions(TypedDict, total=False):
         scope: What a tenant's token gets. "mesh", the default: a refusal. "tenant": its own part, because the method
             filters by tenant. "shared": the same as everyone, because the answer reveals nothing about any tenant.
         open: The route needs no token.
+        destroys: Whether the operation can destroy data. Every route except GET must say so. If it can, the method
+            takes an argument of the type `Confirmed`, and calls `require_confirmation`.
         problems: The statuses of the method's own refusals. Those of parameters, bodies and tokens are added.
         status: The status of a successful answer; by default 200.
         answers: Status -> type of the answer, if the return type does not say it.
@@ -53,6 +56,7 @@ class RouteOptions(TypedDict, total=False):
     role: Role
     scope: Scope
     open: bool
+    destroys: bool
     problems: tuple[int, ...]
     status: int
     answers: dict[int, Any]
@@ -88,6 +92,7 @@ class Route:
     role: Role | None = None
     scope: Scope = "mesh"
     open: bool = False
+    destroys: bool | None = None
     strict: bool = True
 
     async def answer_request(self, request: web.Request) -> web.StreamResponse:
@@ -149,6 +154,8 @@ def _build_route(method: str, path: str, function: Endpoint, options: RouteOptio
         **options,
         "problems": (*options.get("problems", ()), *([422] if parsed_body else [])),
     }
+    if options.get("destroys"):
+        fields["problems"] += (UNCONFIRMED,)
     return Route(
         method=method,
         path=path,

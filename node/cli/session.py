@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import signal
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,9 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import msgspec
 from cyclopts import Group, Parameter
 
-from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.connection import TIMEOUT
 from collect_node.client.contexts import ConnectionTarget, resolve_target, resolve_urls
+from collect_node.schema.losses import Loss, describe_losses
 from node.cli.failures import (
     FAILED,
     OK,
@@ -24,6 +27,7 @@ from node.cli.failures import (
     UsageError,
     choose_refusal_code,
     format_problem,
+    sanitize_text,
 )
 from node.cli.output import OutputFormat
 from node.cli.startup import wait_for_local_node
@@ -185,9 +189,42 @@ def combine_exit_codes(failures: Sequence[object], total: int) -> int:
     return USAGE if invalid else FAILED
 
 
+async def send_confirmed(send: Callable[..., Awaitable[T]], *, yes: bool) -> T:
+    """Call a method of the client with its keyword `yes`. If the node says that data would be lost, ask and repeat.
+
+    Raises CommandError as `ask_confirmation` does.
+    """
+    try:
+        return await send(yes=yes)
+    except Unconfirmed as refusal:
+        confirm_losses(refusal.losses, yes=False)
+    return await send(yes=True)
+
+
+def confirm_losses(losses: Sequence[Loss], *, yes: bool) -> None:
+    """Say what would be destroyed, and ask, unless the user gave --yes. Raises CommandError as `ask_confirmation`."""
+    if losses and not yes:
+        lines = map(sanitize_text, describe_losses(losses).split("\n"))
+        ask_confirmation("\n".join([*lines, "Continue?"]))
+
+
 def ask_confirmation(question: str) -> None:
-    """Ask on the terminal and end the command unless the answer is yes. Without a terminal, --yes is required."""
-    if not sys.stdin.isatty():
-        raise UsageError(f"{question} there is no terminal to ask on; add --yes to confirm")
-    if input(f"{question} [y/N] ").strip().lower() not in ("y", "yes"):
+    """Ask on the terminal. Raises CommandError unless the answer is yes, and UsageError if there is no terminal."""
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise UsageError(f"{question} There is no terminal to ask on; add --yes to confirm")
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    if _read_answer().strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was changed")
+
+
+def _read_answer() -> str:
+    """Read a line from the terminal. Ctrl-C and Ctrl-D give "", even while an event loop handles the signals."""
+    is_main = threading.current_thread() is threading.main_thread()
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler) if is_main else None
+    try:
+        return input("")
+    except (KeyboardInterrupt, EOFError):
+        return ""
+    finally:
+        if previous is not None:
+            signal.signal(signal.SIGINT, previous)

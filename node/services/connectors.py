@@ -150,7 +150,7 @@ class ConnectorService(Service):
             )
         return details
 
-    @put("/v1/connectors/{name}", role="admin", problems=(409, 412, 503))
+    @put("/v1/connectors/{name}", role="admin", problems=(409, 412, 503), destroys=False)
     async def install_connector(
         self, name: ConnectorName, body: ConnectorBody, caller: Caller, request: web.Request
     ) -> ConnectorRelease:
@@ -174,7 +174,7 @@ class ConnectorService(Service):
         await self._collect_statuses(retry=name)
         return release
 
-    @delete("/v1/connectors/{name}", role="admin", problems=(404, 412, 422, 503))
+    @delete("/v1/connectors/{name}", role="admin", problems=(404, 412, 422, 503), destroys=False)
     async def remove_connector(self, name: ConnectorName, caller: Caller, request: web.Request) -> ConnectorRelease:
         """Remove a connector from all nodes on which the mesh has installed it. Its tasks then wait."""
         if (release := self._releases.get(name)) is None:

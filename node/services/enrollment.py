@@ -57,7 +57,7 @@ class EnrollmentService(Service):
         about = "Connections and messages from nodes that are not members."
         return [Metric("collect_strangers_refused_total", "counter", about, self.host.count_refused())]
 
-    @post("/v1/join-tokens", role="admin", status=201, problems=(409, 503))
+    @post("/v1/join-tokens", role="admin", status=201, problems=(409, 503), destroys=False)
     async def issue_join_token(self, body: TokenBody) -> Reply[IssuedToken]:
         """Create a one-time token with which a new node joins.
 
@@ -84,7 +84,7 @@ class EnrollmentService(Service):
         records = await run_enrollment(self.host.membership, lambda enrollment: enrollment.list_join_tokens())
         return list(map(_describe_token, records))
 
-    @delete("/v1/join-tokens/{id}", role="admin", problems=(404, 503))
+    @delete("/v1/join-tokens/{id}", role="admin", problems=(404, 503), destroys=False)
     async def withdraw_join_token(self, token: PathId) -> JoinToken:
         """Withdraw a one-time token, so that it admits no more nodes. Nodes that joined with it stay."""
         record = await run_enrollment(self.host.membership, lambda enrollment: enrollment.withdraw_token(token))
@@ -93,7 +93,7 @@ class EnrollmentService(Service):
         log.info("a join token was withdrawn", token=token)
         return _describe_token(record)
 
-    @post("/v1/join-key/rotate", role="admin", problems=(503,))
+    @post("/v1/join-key/rotate", role="admin", problems=(503,), destroys=False)
     async def rotate_join_key(self) -> JoinKey:
         """Replace the key of the mesh.
 
@@ -102,7 +102,7 @@ class EnrollmentService(Service):
         key = await run_enrollment(self.host.membership, lambda enrollment: enrollment.rotate_key())
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
-    @post("/v1/nodes/{id}/revoke", role="admin", problems=(404, 409, 503))
+    @post("/v1/nodes/{id}/revoke", role="admin", problems=(404, 409, 503), destroys=False)
     async def revoke_node(self, node: PathId, body: RevokeBody) -> Revocation:
         """Shut a node out of the mesh.
 
@@ -120,7 +120,7 @@ class EnrollmentService(Service):
             await self.rotate_join_key()
         return self._describe_revocation(entry)
 
-    @post("/v1/nodes/{id}/readmit", role="admin", problems=(404, 409, 503))
+    @post("/v1/nodes/{id}/readmit", role="admin", problems=(404, 409, 503), destroys=False)
     async def readmit_node(self, node: PathId) -> Revocation:
         """Undo a revocation."""
         entry = _find_roster_entry(node, self.host.roster.list_revoked_entries(), "revoked ")

@@ -46,7 +46,7 @@ class LockBody(RequestBody):
 class LockService(Service):
     tag = "locks"
 
-    @put("/v1/locks/{name}", role="operator", scope="tenant", problems=(409, 503))
+    @put("/v1/locks/{name}", role="operator", scope="tenant", problems=(409, 503), destroys=False)
     async def hold_lock(self, name: LockName, tenant: OwningTenant, key: IdempotencyKey, body: LockBody) -> Reply[Lock]:
         """Take a named lock, or renew it.
 
@@ -71,7 +71,7 @@ class LockService(Service):
         """Get the current holder of a named lock."""
         return await self.host.locks.read(tenant, name)
 
-    @delete("/v1/locks/{name}", role="operator", scope="tenant", problems=(409, 503))
+    @delete("/v1/locks/{name}", role="operator", scope="tenant", problems=(409, 503), destroys=False)
     async def free_lock(self, name: LockName, tenant: OwningTenant, token: FencingToken) -> Lock:
         """Release a named lock before it expires.
 

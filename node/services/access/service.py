@@ -55,7 +55,7 @@ class AccessService(Service):
         """
         return await self._oidc.begin_login(redirect_uri)
 
-    @post("/v1/login", name="login", open=True, status=201, problems=(404, 409, 502, 503))
+    @post("/v1/login", name="login", open=True, status=201, problems=(404, 409, 502, 503), destroys=False)
     async def finish_login(self, body: LoginCode, request: web.Request) -> CreatedAccessToken:
         """Exchange the code of a sign-in for an access token."""
         provider = self._oidc.get_provider()

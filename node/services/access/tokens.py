@@ -68,7 +68,7 @@ class TokenManager:
         tokens = map(self._describe_token, self._list_token_records(caller.tenant))
         return sorted(tokens, key=lambda token: (token.state != "valid", token.name, token.created_at))
 
-    @post("/v1/access-tokens", role="admin", scope="tenant", status=201, problems=(404, 409, 503))
+    @post("/v1/access-tokens", role="admin", scope="tenant", status=201, problems=(404, 409, 503), destroys=False)
     async def create_access_token(
         self, body: AccessTokenBody, caller: Caller, request: web.Request
     ) -> Reply[CreatedAccessToken]:
@@ -137,7 +137,7 @@ class TokenManager:
         log.info("an access token was created", name=name, id=record.id, role=record.role)
         return CreatedAccessToken(**msgspec.structs.asdict(self._describe_token(record)), token=text)
 
-    @delete("/v1/access-tokens/{name}", role="admin", scope="tenant", problems=(404, 409, 503))
+    @delete("/v1/access-tokens/{name}", role="admin", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def revoke_access_token(self, name: str, caller: Caller) -> list[AccessToken]:
         """Revoke an access token, by name or id.
 

@@ -31,7 +31,7 @@ class AlertRoutes:
         alerts = self._store.list_statuses()
         return [_redact_status(alert, caller) for alert in alerts if tenant in (None, alert.tenant)]
 
-    @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503))
+    @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503), destroys=False)
     async def send_alert(self, body: NewAlert, caller: Caller) -> AlertStatus:
         """Raise an alert of your own.
 
@@ -58,7 +58,7 @@ class AlertRoutes:
         await self._store.alerts.put({name: alert}, longer=body.expires)
         return _redact_status(self._store.build_status(alert), caller)
 
-    @post("/v1/alerts/{alert}/acknowledge", role="operator", scope="tenant", problems=(404, 503))
+    @post("/v1/alerts/{alert}/acknowledge", role="operator", scope="tenant", problems=(404, 503), destroys=False)
     async def acknowledge_alert(self, alert: str, caller: Caller) -> AlertStatus:
         """Stop the repeats of an alert.
 
@@ -68,7 +68,7 @@ class AlertRoutes:
         await self._store.acknowledgements.put({current.id: Acknowledgement(current.since, caller.name)})
         return _redact_status(self._store.build_status(current), caller)
 
-    @post("/v1/alerts/{alert}/resolve", role="operator", scope="tenant", problems=(404, 409, 503))
+    @post("/v1/alerts/{alert}/resolve", role="operator", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def resolve_alert(self, alert: str, caller: Caller) -> AlertStatus:
         """End a manual alert."""
         current = self._find_alert(alert, caller)
@@ -84,7 +84,15 @@ class AlertRoutes:
         """List the silences that are in force."""
         return [silence for silence in self._store.list_active_silences() if tenant in (None, silence.tenant)]
 
-    @post("/v1/silences", role="operator", scope="tenant", status=201, body_required=True, problems=(404, 409, 503))
+    @post(
+        "/v1/silences",
+        role="operator",
+        scope="tenant",
+        status=201,
+        body_required=True,
+        problems=(404, 409, 503),
+        destroys=False,
+    )
     async def create_silence(
         self, body: NewSilence, caller: Caller, key: IdempotencyKey, request: web.Request
     ) -> Silence:
@@ -111,7 +119,7 @@ class AlertRoutes:
         record_change(request, None, silence)
         return silence
 
-    @delete("/v1/silences/{silence}", role="operator", scope="tenant", problems=(404, 503))
+    @delete("/v1/silences/{silence}", role="operator", scope="tenant", problems=(404, 503), destroys=False)
     async def end_silence(self, silence: str, caller: Caller) -> Silence:
         """End a silence now."""
         current = self._store.silences.get(silence)

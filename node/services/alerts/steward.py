@@ -196,7 +196,7 @@ class AlertSteward:
             rules={name: rule.condition for name, rule in self._settings.get_all_values(RULES).items()},
         )
 
-    @post("/v1/alerts/receivers/{name}/test", role="operator", problems=(404,))
+    @post("/v1/alerts/receivers/{name}/test", role="operator", problems=(404,), destroys=False)
     async def test_receiver(self, name: str) -> ReceiverTest:
         """Send a test message to a receiver."""
         try:

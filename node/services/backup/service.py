@@ -140,7 +140,7 @@ class BackupService(Service):
         """Get the state of the backup of each live node."""
         return await self._collect_statuses(ReadBackupStatus())
 
-    @post("/v1/backup/drill", role="operator", body=None)
+    @post("/v1/backup/drill", role="operator", body=None, destroys=False)
     async def drill_backup(self) -> list[BackupStatus]:
         """Have each live node read a slot from its backup, and compare it."""
         return await self._collect_statuses(DrillBackup())
@@ -152,7 +152,7 @@ class BackupService(Service):
         ]
         return sorted(statuses, key=lambda status: status.node)
 
-    @post("/v1/backup/settings", role="admin", body_required=True, problems=(503,))
+    @post("/v1/backup/settings", role="admin", body_required=True, problems=(503,), destroys=False)
     async def restore_settings(self, body: SettingsBackup) -> list[str]:
         """Merge the settings and access tokens of a backup into this mesh.
 

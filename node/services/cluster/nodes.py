@@ -156,7 +156,13 @@ class NodeControl:
         self._copies.check()
         self.overview.record_sample()
 
-    @post("/v1/nodes/{id}/{action:pause|resume}", name="{action}_node", role="admin", problems=(404, 409, 503, 507))
+    @post(
+        "/v1/nodes/{id}/{action:pause|resume}",
+        name="{action}_node",
+        role="admin",
+        problems=(404, 409, 503, 507),
+        destroys=False,
+    )
     async def pause_or_resume_node(self, node: PathId, action: str) -> Node:
         """Have a node {action} its work.
 
@@ -164,7 +170,7 @@ class NodeControl:
         """
         return await self._send_order(node, PauseNode(action))
 
-    @post("/v1/nodes/{id}/drain", role="admin", problems=(404, 409, 503, 507))
+    @post("/v1/nodes/{id}/drain", role="admin", problems=(404, 409, 503, 507), destroys=False)
     async def drain_node(self, node: PathId, body: DrainBody) -> Node:
         """Have a node hand its slots, shards and data copies to others, so that it can be stopped.
 
@@ -200,7 +206,7 @@ class NodeControl:
         self._host.membership.retire_member(node)
         self._core.leases.forget_nodes(frozenset([node]))
 
-    @delete("/v1/nodes/{id}", role="admin", problems=(404, 409))
+    @delete("/v1/nodes/{id}", role="admin", problems=(404, 409), destroys=False)
     async def forget_node(self, node: PathId) -> Node:
         """Remove a dead or departed node as a replica and a voter, at once.
 

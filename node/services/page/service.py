@@ -55,7 +55,7 @@ class PageService(Service):
         routes = tuple(route for service in self.host.services for route in service.list_routes())
         return render_reference(build_openapi(routes, self.host.version))
 
-    @post("/v1/sessions/codes", role="viewer", scope="shared", status=201)
+    @post("/v1/sessions/codes", role="viewer", scope="shared", status=201, destroys=False)
     async def create_session_code(self, request: web.Request) -> SessionCode:
         """Create a code that replaces the token for one request. `collect open` uses it.
 
@@ -63,7 +63,7 @@ class PageService(Service):
         """
         return SessionCode(code=request.app[SESSIONS].issue_code(request), expires_in=CODE_TTL)
 
-    @post("/v1/sessions", role="viewer", scope="shared", answers={201: SessionKey})
+    @post("/v1/sessions", role="viewer", scope="shared", answers={201: SessionKey}, destroys=False)
     async def create_session(self, request: web.Request) -> web.Response:
         """Sign a browser in with a cookie. The session expires after 12 hours without use.
 
@@ -74,7 +74,7 @@ class PageService(Service):
         answer.set_cookie(get_cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure)
         return answer
 
-    @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None})
+    @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None}, destroys=False)
     async def delete_session(self, request: web.Request) -> web.Response:
         """End the session of this browser."""
         request.app[SESSIONS].close(request.cookies.get(get_cookie_name(request), ""))

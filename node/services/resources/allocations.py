@@ -65,7 +65,7 @@ class Allocations:
         self._until: dict[tuple[str, str], float] = {}
         """(key, holder) -> when the permit expires."""
 
-    @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503))
+    @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def allocate_permit(self, permit: NamedPermit, body: AllocationBody) -> Allocation:
         """Take a permit of a target, or renew it.
 
@@ -90,7 +90,7 @@ class Allocations:
         await self._host.ask_live_nodes(RecordPermit(key, holder, body.ttl))
         return msgspec.structs.replace(permit, expires_in=body.ttl)
 
-    @delete(_PATH, role="operator", scope="tenant", problems=(404,))
+    @delete(_PATH, role="operator", scope="tenant", problems=(404,), destroys=False)
     async def release_permit(self, permit: NamedPermit) -> Allocation:
         """Give a permit back, or give up a place in the queue."""
         await self._require_limits(permit.key)

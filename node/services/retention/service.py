@@ -55,7 +55,7 @@ class RetentionService(Service):
     def _apply_run_limit(self) -> None:
         self.host.core.scheduler.keep_runs = self.host.settings.get(RUNS)
 
-    @post("/v1/retention", role="admin", scope="tenant", body_required=True)
+    @post("/v1/retention", role="admin", scope="tenant", body_required=True, destroys=False)
     async def apply_retention(
         self, request: web.Request, tenant: TenantFilter, body: RetentionBody
     ) -> list[DeletionReport]:

@@ -120,7 +120,9 @@ class ConnectionRoutes:
         names = (facts.name for node, facts in self._host.node_facts.items() if node in live and key in facts.secrets)
         return replace(info, nodes=tuple(sorted(names)))
 
-    @put("/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionSpec, problems=(422, 503))
+    @put(
+        "/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionSpec, problems=(422, 503), destroys=False
+    )
     async def add_connection(
         self,
         name: ConnectionName,
@@ -147,7 +149,14 @@ class ConnectionRoutes:
             raise build_refusal(403, "too-many-connections", detail)
         return await self._store_connection(request, connection, same_database=same_database)
 
-    @patch("/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionPatch, problems=(404, 409, 422, 503))
+    @patch(
+        "/v1/connections/{name}",
+        role="admin",
+        scope="tenant",
+        body=ConnectionPatch,
+        problems=(404, 409, 422, 503),
+        destroys=False,
+    )
     async def change_connection(
         self,
         name: ConnectionName,
@@ -216,7 +225,7 @@ class ConnectionRoutes:
         warning = f"it now leads to another database; of the tasks that use it ({tasks}), {_STOP_WARNING}"
         return replace(info, moved_ms=read_wall_ms()), [warning] if tasks else []
 
-    @delete("/v1/connections/{name}", role="admin", scope="tenant", problems=(404, 409, 503))
+    @delete("/v1/connections/{name}", role="admin", scope="tenant", problems=(404, 409, 503), destroys=False)
     async def remove_connection(
         self,
         name: ConnectionName,
@@ -260,7 +269,13 @@ class ConnectionRoutes:
                     users[key].append(task.effective.spec.name or str(task.id))
         return users
 
-    @post("/v1/connections/{name}/test", role="operator", scope="tenant", problems=(404, 409, 422, 429, 503))
+    @post(
+        "/v1/connections/{name}/test",
+        role="operator",
+        scope="tenant",
+        problems=(404, 409, 422, 429, 503),
+        destroys=False,
+    )
     async def test_connection(
         self,
         name: ConnectionName,

@@ -100,7 +100,7 @@ class SecretService(Service):
             if is_valid_secret_name(name) and (caller.tenant is None or may_use_secret(caller.tenant, policy, name))
         ]
 
-    @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(422, 503))
+    @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(422, 503), destroys=False)
     async def store_secret(self, name: SecretName, caller: Caller, request: web.Request) -> SecretChange:
         """Store a secret on all nodes, or on those in `nodes`.
 
@@ -118,7 +118,7 @@ class SecretService(Service):
         nodes = self._distribution.choose_nodes(name, body.nodes)
         return await self._distribution.publish_change(name, SecretValue(body.value, body.hosts), nodes)
 
-    @delete("/v1/secrets/{name}", role="admin", scope="tenant", problems=(404, 503))
+    @delete("/v1/secrets/{name}", role="admin", scope="tenant", problems=(404, 503), destroys=False)
     async def delete_secret(self, name: SecretName) -> SecretChange:
         """Delete a secret on all nodes. Nodes that are away delete it when they return."""
         known = self._distribution.catalog.get(name.encode())

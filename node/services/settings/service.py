@@ -157,23 +157,23 @@ class SettingService(Service):
         """Get one setting."""
         return self._add_etag(self._open_view(caller).get_value(key))
 
-    @put("/v1/config/{key}", role="admin", problems=(404, 412, 503))
+    @put("/v1/config/{key}", role="admin", problems=(404, 412, 503), destroys=False)
     async def set_setting(self, key: str, body: SettingBody, change: Change) -> Reply[SettingRevision]:
         """Change a setting on all nodes."""
         setting = self._open_view(change.caller).get_value(key)
         return await self._apply_change(change, {setting.key: body.value}, body.expires)
 
-    @delete("/v1/config/{key}", role="admin", problems=(404, 412, 422, 503))
+    @delete("/v1/config/{key}", role="admin", problems=(404, 412, 422, 503), destroys=False)
     async def unset_setting(self, key: str, change: Change) -> Reply[SettingRevision]:
         """Reset a setting to its default."""
         return await self._apply_change(change, {self._open_view(change.caller).get_value(key).key: None})
 
-    @patch("/v1/config", role="admin", problems=(412, 503))
+    @patch("/v1/config", role="admin", problems=(412, 503), destroys=False)
     async def change_settings(self, body: SettingsBody, change: Change) -> Reply[SettingRevision]:
         """Change several settings: all of them, or none."""
         return await self._apply_change(change, body.changes, body.expires)
 
-    @post("/v1/config/rollback", role="admin", problems=(404, 412, 503))
+    @post("/v1/config/rollback", role="admin", problems=(404, 412, 503), destroys=False)
     async def roll_back_settings(self, body: RollbackBody, change: Change) -> Reply[SettingRevision]:
         """Go back to the values of an earlier revision.
 

@@ -42,6 +42,7 @@ class DeliveryRoutes:
         media=(BINARY,),
         answer_media=(BINARY,),
         problems=(404, 409, 410, 429, 503),
+        destroys=False,
     )
     async def deliver_records(
         self,

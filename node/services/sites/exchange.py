@@ -81,7 +81,7 @@ class SiteExchange:
         self._late: dict[str, str] = {}
         """Site -> its previous instance, if that was refused once. The request may have been under way."""
 
-    @post(ENROLL_PATH, open=True, body=EnrollRequest, problems=(503,))
+    @post(ENROLL_PATH, open=True, body=EnrollRequest, problems=(503,), destroys=False)
     async def enroll_site(self, request: web.Request) -> EnrollAnswer:
         """Exchange the one-time token of a site for its credential. Only sites use this operation."""
         try:
@@ -120,7 +120,7 @@ class SiteExchange:
             return site, verifier
         raise build_refusal(401, "site-token", f"the site's token {reason}; {remedy}")
 
-    @post(SYNC_PATH, open=True, body=SyncRequest, problems=(409, 429, 503))
+    @post(SYNC_PATH, open=True, body=SyncRequest, problems=(409, 429, 503), destroys=False)
     async def sync_site(self, request: web.Request) -> SyncAnswer:
         """Take the report of a site, and return its assignments. It needs the site's credential, not a token."""
         site, instance = self._directory.identify_instance(request)

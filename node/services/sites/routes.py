@@ -189,7 +189,7 @@ class SiteRoutes:
             request, before, replace(before, labels=labels, labels_version=before.labels_version + 1)
         )
 
-    @delete("/v1/sites/{name}", problems=(404, 503), **_ADMIN)
+    @delete("/v1/sites/{name}", problems=(404, 503), destroys=False, **_ADMIN)
     async def revoke_site(self, name: str, caller: Caller, request: web.Request) -> Site:
         """Revoke a site. All live nodes refuse it within a second. The rows that it has delivered stay."""
         before = self._find_record(name, caller)

@@ -31,7 +31,7 @@ class TaskEdits:
 
     @post(
         "/v1/tasks/{id}/plan", role="operator", scope="tenant", body=NewTask, media=(JSON, TOML),
-        problems=(404, 409, 422, 503),
+        problems=(404, 409, 422, 503), destroys=False,
     )  # fmt: skip
     async def plan_edit(self, request: web.Request, task: PathTask, caller: Caller) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""

@@ -55,7 +55,7 @@ class TaskPreviews:
         self._host, self._replicas, self._submits = host, replicas, submits
         self._running = Counter[str]()
 
-    @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), **TASK_FILE)
+    @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), destroys=False, **TASK_FILE)
     async def plan_task(self, request: web.Request, caller: Caller, *, force: Force = False) -> list[SubmitPlan]:
         """Say what a submit would do with this task, or with the task for each of its `sinks`. Nothing is changed.
 
@@ -132,7 +132,7 @@ class TaskPreviews:
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
-    @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), **TASK_FILE)
+    @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), destroys=False, **TASK_FILE)
     async def try_task(
         self,
         request: web.Request,

@@ -30,7 +30,7 @@ class TaskTexts:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
 
-    @post("/v1/tasks/format", role="viewer", scope="shared", body=dict[str, Any], media=(JSON, TOML))
+    @post("/v1/tasks/format", role="viewer", scope="shared", body=dict[str, Any], media=(JSON, TOML), destroys=False)
     async def format_task(self, request: web.Request) -> TaskText:
         """Convert a task, or a part of one, to both TOML and JSON. It is neither checked nor stored.
 

@@ -66,7 +66,7 @@ class HistoryTransfer:
         facts = await self._replicas.read(task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True)
         return TaskHistory.from_bytes(str(task_id), facts)
 
-    @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,))
+    @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,), destroys=False)
     async def import_tasks(self, request: web.Request) -> list[ImportResult]:
         """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
         body, _ = await read_typed_body(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)

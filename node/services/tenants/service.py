@@ -156,7 +156,7 @@ class TenantService(Service):
             used.pop("storage", None)  # it is not measured then
         return Tenant(name=name, policy=policy, used=used, held=None if exhausted is None else str(exhausted))
 
-    @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503))
+    @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503), destroys=False)
     async def create_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
         """Create a tenant.
 
@@ -172,7 +172,7 @@ class TenantService(Service):
         record_change(request, None, created.policy)
         return created
 
-    @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503))
+    @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503), destroys=False)
     async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
         """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
         table, before = await _read_policy_table(request), self.get_policy(tenant)

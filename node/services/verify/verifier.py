@@ -58,7 +58,14 @@ class VerifyService(Service):
         self._verifier = Verifier(host.core, host.driver, host.registry, host.roots, mirrors)
         self.parts = self._verifier.parts
 
-    @post("/v1/verify", name="verify", role="operator", answers={200: list[VerifyLine]}, answer_media=(NDJSON,))
+    @post(
+        "/v1/verify",
+        name="verify",
+        role="operator",
+        answers={200: list[VerifyLine]},
+        answer_media=(NDJSON,),
+        destroys=False,
+    )
     async def verify_mesh(
         self, request: web.Request, *, repair: bool = False, deep: bool = False
     ) -> web.StreamResponse:
