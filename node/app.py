@@ -132,7 +132,8 @@ class NodeApp:
         runner = await self._start_runner(stack)
         self._plane.start(self.driver.handle_message)
         await self._join_mesh(stack, start)
-        await self._start_serving(stack, self._build_host(start, runner), web)
+        self.host = self._build_host(start, runner)
+        await self._start_serving(stack, self.host, web)
         self._start_discovery(start)
         return start
 
@@ -240,9 +241,10 @@ class NodeApp:
 
     def _build_host(self, start: StartDecision, runner: Runner) -> ServiceHost:
         """Collect the parts that the services may use."""
+        settings = MeshSettings(self.me, self._revisions, self.membership)
         return ServiceHost(
             config=self.config,
-            settings=MeshSettings(self.me, self._revisions, self.membership),
+            settings=settings,
             version=self.version,
             mesh_id=start.cluster.mesh_id,
             data=self._data.path,
@@ -254,7 +256,7 @@ class NodeApp:
             ring=self._ring,
             health=self.health,
             events=self.events,
-            locks=Locks(self.core, self.driver),
+            locks=Locks(self.core, self.driver, settings.get_tenant_epoch),
             registry=self._registry,
             roots=self._roots,
             secrets=self._secrets,

@@ -197,6 +197,19 @@ class Service:
         """List what is wrong with the tasks of this tenant, or of all tenants, anywhere in the mesh."""
         return ()
 
+    def list_owned(self, _tenant: str, /) -> Mapping[str, Sequence[str]]:
+        """Name what `purge_tenants` removes if this tenant is deleted, by kind: `{"secrets": ["sales.KEY"]}`."""
+        return {}
+
+    def forget_tenant(self, _tenant: str, /) -> None:
+        """Drop what only this node holds of a deleted tenant. It is called before the node knows the next tenant."""
+
+    async def purge_tenants(self, _epochs: Mapping[str, int], /) -> None:
+        """Remove the shared records of deleted tenants: those from before the epoch of their tenant. Raises Refused.
+
+        Every node calls it regularly, also with stale records. So it must never override a newer record.
+        """
+
     async def run(self) -> None:
         """Do the service's background work. It is cancelled when the node stops; a failure is logged."""
 

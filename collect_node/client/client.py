@@ -785,9 +785,9 @@ class AsyncClient(Connection):
         """Change the given fields of a tenant's `TenantPolicy`. The value None removes a quota."""
         return await self._change("PATCH", Tenant, "tenants", name, json=changes)
 
-    async def delete_tenant(self, name: str) -> Tenant:
-        """Delete a tenant that has no tasks, and revoke its tokens."""
-        return await self._change("DELETE", Tenant, "tenants", name)
+    async def delete_tenant(self, name: str, *, yes: bool = False) -> Tenant:
+        """Delete a tenant that has no tasks, with all that it owns. Without `yes`, raises Unconfirmed."""
+        return await self._change("DELETE", Tenant, "tenants", name, query={"yes": yes})
 
     # ---- locks and shared limits
 

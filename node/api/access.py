@@ -43,7 +43,7 @@ class TokenClients:
             )
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key
-        return Caller(record.name, record.plain_role, record.tenant, record.expires)
+        return Caller(record.name, record.plain_role, record.tenant, record.expires, record.tenant_epoch)
 
     async def disconnect_invalid_clients_forever(self) -> None:
         """End the connections of invalid tokens, for as long as the node runs."""

@@ -25,6 +25,8 @@ class Caller(NamedTuple):
     tenant: str | None = None
     expires: int = 0
     """Unix seconds; 0: never."""
+    tenant_epoch: int = 0
+    """The epoch of the tenant when the token was made."""
 
 
 ANONYMOUS = Caller("", "")

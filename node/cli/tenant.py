@@ -1,6 +1,7 @@
 """The commands for tenants: create, list, show, change and delete them."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -9,7 +10,7 @@ from collect_node import AsyncClient
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from node.cli.failures import UsageError
 from node.cli.output import format_pairs, print_item, print_items
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_value
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh, parse_value, send_confirmed
 from node.spec.tenant_grants import get_tenant_folder
 
 KEYS = TenantPolicy.__struct_fields__
@@ -66,14 +67,15 @@ def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     print_items(call_mesh(endpoint, AsyncClient.list_tenants), _build_tenant_row, output)
 
 
-def delete_tenant(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """Delete a tenant that has no tasks, and revoke its tokens. Its folder and its secrets stay.
+def delete_tenant(name: Name, *, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+    """Delete a tenant that has no tasks, with its tokens, sites, secrets and connections. Its files are moved aside.
 
     For example:
 
-        collect tenant delete sales
+        collect tenant delete sales --yes
     """
-    print(f"{call_mesh(endpoint, lambda client: client.delete_tenant(name)).name}: deleted")
+    deleted = call_mesh(endpoint, lambda client: send_confirmed(partial(client.delete_tenant, name), yes=yes))
+    print(f"{deleted.name}: deleted")
 
 
 def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> dict[str, Any]:

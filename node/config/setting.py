@@ -12,6 +12,7 @@ from collect_node.schema.access import TenantPolicy
 from node.spec import units
 from node.spec.check import convert_value, is_struct, walk_type
 from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.tenant_grants import owns_secret
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -27,7 +28,8 @@ class Setting(Generic[T_co]):
 
     `shape`: the msgspec type of a value. Values that depend on each other belong in one struct, because the two sides
     of a network partition may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins
-    see the value. `title`: its name on the web page.
+    see the value. `title`: its name on the web page. `drop_tenant`: takes the part that replaces the *, a value and a
+    tenant that is being deleted, and returns the value without what concerns that tenant, or None to unset the key.
     """
 
     key: str
@@ -37,6 +39,7 @@ class Setting(Generic[T_co]):
     check: Callable[[Any], object] | None = None
     private: bool = False
     title: str = ""
+    drop_tenant: Callable[[str, Any, str], Any] | None = None
 
     @property
     def prefix(self) -> str:
@@ -78,6 +81,23 @@ def _parse_amounts(shape: Any, value: Any, pointer: str, problems: SpecProblems)
     return value
 
 
+def drop_named_value(name: str, value: Any, tenant: str) -> Any:
+    """`Setting.drop_tenant` for keys that end with TENANT or TENANT:NAME."""
+    return None if name.partition(":")[0] == tenant else value
+
+
+def drop_qualified_value(name: str, value: Any, tenant: str) -> Any:
+    """`Setting.drop_tenant` for keys that end with TENANT:NAME. A NAME alone belongs to the tenant `default`."""
+    return None if name.startswith(f"{tenant}:") else value
+
+
+def _drop_secret_grants(_name: str, policy: TenantPolicy, tenant: str) -> TenantPolicy:
+    """Withdraw the grants of the tenant's secrets, which would otherwise cover those of the next tenant."""
+    return msgspec.structs.replace(
+        policy, secrets=tuple(name for name in policy.secrets if not owns_secret(tenant, name))
+    )
+
+
 def _check_tenant_policy(policy: TenantPolicy) -> None:
     if "default" in policy.roots:
         raise ValueError("roots: 'default' holds the folders of all tenants; declare another root in node.toml")
@@ -95,5 +115,14 @@ TENANTS: Setting[TenantPolicy | None] = Setting(
     "The weight, quotas and grants of a tenant. Change them with `collect tenant set`.",
     check=_check_tenant_policy,
     title="Tenant",
+    drop_tenant=_drop_secret_grants,
 )
 """Each tenant is a setting, so its changes have a history and merge like any other."""
+TENANT_EPOCHS: Setting[int] = Setting(
+    "deleted_tenants.*",
+    int,
+    0,
+    "When a tenant of this name was last deleted, in milliseconds since 1970. Only `collect tenant delete` sets it.",
+    title="Deleted tenant",
+)
+"""The epoch of a tenant's name. See `node.services.tenants.deletion`."""

@@ -34,6 +34,11 @@ class EventStream:
             else:
                 queue.put_nowait(event)
 
+    def forget_tenant(self, tenant: str) -> None:
+        """Drop the remembered events of a tenant."""
+        kept = [event for event in self._buffer if event[2].get("tenant") != tenant]
+        self._buffer = deque(kept, maxlen=MAX_BUFFERED_EVENTS)
+
     async def listen(self, *, after: int | None, task: str | None) -> AsyncGenerator[StreamEvent | None, None]:
         """Yield the events after `after` (None: from now on), starting with a "reset" if some are gone. The very first
         item is None: no event is missed from then on.

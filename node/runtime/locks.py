@@ -1,6 +1,7 @@
 """Named locks of users and plugins. Each request asks the voters of the lock's slot; any node can ask."""
 
 import asyncio
+from collections.abc import Callable
 
 from collect_node.schema.cluster import Lock
 from collect_node.schema.tasks import ProblemItem
@@ -12,6 +13,7 @@ from node.core.quorum.request import LeaseResult
 from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused, build_refusal
 from node.runtime.driver import CoreDriver
+from node.spec.tenant_grants import qualify_tenant
 from sharding.slots import digest_to_slot, hash_name
 
 EMPTY_TOKEN: LeaseToken = (0, "", 0)
@@ -20,8 +22,10 @@ EMPTY_TOKEN: LeaseToken = (0, "", 0)
 class Locks:
     """The fencing token of a lock is the epoch of its lease: a number that grows for ever."""
 
-    def __init__(self, core: Core, driver: CoreDriver) -> None:
-        self._core, self._driver = core, driver
+    def __init__(self, core: Core, driver: CoreDriver, get_tenant_epoch: Callable[[str], int] = lambda _: 0) -> None:
+        self._core = core
+        self._driver = driver
+        self._get_tenant_epoch = get_tenant_epoch
 
     async def acquire(self, tenant: str, name: str, *, holder: str, ttl: float, key: str) -> Lock:
         """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
@@ -83,7 +87,7 @@ class Locks:
 
         self._core.propose_lease(
             kind,
-            f"{LOCK_PREFIX}{tenant}/{name}",
+            f"{LOCK_PREFIX}{qualify_tenant(tenant, self._get_tenant_epoch(tenant))}/{name}",
             slot,
             token,
             on_result,

@@ -13,7 +13,7 @@ import msgspec
 from structlog import get_logger
 
 from node.config.config import KEYS
-from node.config.setting import Setting
+from node.config.setting import TENANT_EPOCHS, Setting
 from node.membership.membership import Membership
 from node.problems import build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
@@ -73,6 +73,10 @@ class MeshSettings:
             for key, value in self._values.items()
             if key.startswith(setting.prefix) and self.find_setting(key) is setting
         }
+
+    def get_tenant_epoch(self, tenant: str | None) -> int:
+        """Return when a tenant of this name was last deleted, in Unix milliseconds, or 0 if none ever was."""
+        return self.get(TENANT_EPOCHS, tenant or "")
 
     def add_listener(self, prefix: str, listener: Callable[[], object]) -> None:
         """Call the listener now, and whenever keys that begin with `prefix` have changed."""

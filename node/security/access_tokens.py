@@ -36,6 +36,7 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
     `role`: such as "operator", or "operator@sales" in one tenant. A role that a version does not know allows nothing.
     So a version without tenants refuses their tokens; it would ignore a new field.
+    `tenant_epoch`: the epoch of the tenant when the token was made.
     """
 
     verifier: bytes
@@ -45,6 +46,7 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     expires: int = 0
     used: int = 0
     withdrawn: bool = False
+    tenant_epoch: int = 0
 
     @property
     def key(self) -> bytes:
@@ -68,7 +70,7 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
     def merge(self, other: "AccessTokenRecord") -> "AccessTokenRecord":
         """Merge with another copy. Only use and withdrawal ever change."""
-        base = max(self, other, key=lambda copy: (copy.created, copy.name, copy.role, copy.expires))
+        base = max(self, other, key=lambda copy: (copy.created, copy.name, copy.role, copy.expires, copy.tenant_epoch))
         return msgspec.structs.replace(
             base, used=max(self.used, other.used), withdrawn=self.withdrawn or other.withdrawn
         )

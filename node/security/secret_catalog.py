@@ -21,6 +21,7 @@ class SecretVersion(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     `at_ms`: Unix milliseconds, but above those of the version that it replaces. `node`: the node that made it.
     `nodes`: the names of the only nodes that may store the value; empty for all. `connection`: set if it is one.
+    `tenant_epoch`: the epoch of its tenant when the change was made.
     """
 
     name: str
@@ -29,6 +30,7 @@ class SecretVersion(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     deleted: bool = False
     nodes: tuple[str, ...] = ()
     connection: ConnectionInfo | None = None
+    tenant_epoch: int = 0
 
     @property
     def key(self) -> bytes:

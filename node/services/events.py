@@ -183,6 +183,10 @@ class EventService(Service):
         self._events = MeshEvents(host.events, secrets.token_hex(4), host.core.ownership.get_live_nodes, host.rpc)
         self.parts = (self._events,)
 
+    def forget_tenant(self, tenant: str) -> None:
+        self._events.own.forget_tenant(tenant)
+        self._events.all.forget_tenant(tenant)
+
     async def run(self) -> None:
         try:
             await asyncio.Event().wait()

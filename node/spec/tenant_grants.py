@@ -36,6 +36,11 @@ def may_run_program(policy: TenantPolicy, name: str) -> bool:
     return f"program:{name}" in policy.secrets
 
 
+def qualify_tenant(tenant: str, epoch: int) -> str:
+    """Return a name for use in keys, which differs from that of every deleted tenant of the same name."""
+    return f"{tenant}.{epoch}" if epoch else tenant
+
+
 def get_tenant_folder(tenant: str) -> str:
     """Return the tenant's folder, relative to the node's default root."""
     return f"tenants/{tenant}"
@@ -51,6 +56,13 @@ def list_tenant_folders(tenant: str, policy: TenantPolicy, folders: Mapping[str,
 
 def owns_secret(tenant: str, name: str) -> bool:
     return name.startswith(f"{tenant}.") and tenant != UPSTREAM
+
+
+def parse_secret_owner(name: str) -> str:
+    """Return the tenant in the stored name of a secret (`TENANT.NAME`) or connection (`NAME@TENANT`), or ""."""
+    if "@" in name:
+        return name.partition("@")[2]
+    return name.partition(".")[0] if "." in name else ""
 
 
 def may_use_secret(tenant: str, policy: TenantPolicy, name: str) -> bool:

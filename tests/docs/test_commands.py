@@ -49,7 +49,7 @@ PREREQUISITES = {
         "errors weather --dead-letters > bad.jsonl",
     ],
     "access create anna": ["tenant create sales"],
-    "tenant create": ["tenant delete sales"],
+    "tenant create": ["tenant delete sales --yes"],
     "tenant delete": ["delete --tenant sales --name orders --yes"],
     "secrets set sales": ["access create ann --role admin --tenant sales > anna.token"],
     "resources allocate": ["config set concurrency.shop '{max = 4}'"],

@@ -66,7 +66,7 @@ class RunCounters:
     """Counters for the runs that this node schedules. `runs`: (tenant, final state) -> runs.
 
     `records`: outcome -> tenant -> number of records. `read_bytes`: tenant -> bytes read from sources.
-    No count decreases while the node runs. A record that is read again after a failure counts again.
+    No count decreases while its tenant exists. A record that is read again after a failure counts again.
     """
 
     def __init__(self) -> None:
@@ -77,6 +77,12 @@ class RunCounters:
     def collect_tenants(self) -> set[str]:
         """Return the tenants that have any count."""
         return {tenant for tenant, _ in self.runs} | self.read_bytes.keys()
+
+    def forget_tenant(self, tenant: str) -> None:
+        """Drop the counts of a deleted tenant."""
+        self.runs = Counter({key: count for key, count in self.runs.items() if key[0] != tenant})
+        for counts in (self.read_bytes, *self.records.values()):
+            counts.pop(tenant, None)
 
     def add_progress(self, tenant: str, before: Totals, after: Totals) -> None:
         """Count the increase of a shard's totals."""

@@ -81,6 +81,11 @@ def _require_tls(url: str) -> None:
         raise ValueError(f"{url[:200]!r} must begin with https://")
 
 
+def _drop_role_rules(_name: str, provider: OidcProvider, tenant: str) -> OidcProvider | None:
+    rules = [rule for rule in provider.rules if rule.tenant != tenant]
+    return msgspec.structs.replace(provider, rules=rules) if rules else None
+
+
 PROVIDER: Setting[OidcProvider | None] = Setting(
     "access.oidc",
     OidcProvider,
@@ -89,6 +94,7 @@ PROVIDER: Setting[OidcProvider | None] = Setting(
     check=lambda provider: _require_tls(provider.issuer),
     private=True,
     title="Single sign-on",
+    drop_tenant=_drop_role_rules,
 )
 
 

@@ -1,9 +1,12 @@
 """/v1/login: sign in with OpenID Connect. The service also tells other members when access tokens were last used."""
 
 import asyncio
+import time
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 from aiohttp import web
+from msgspec.structs import replace
 from structlog import get_logger
 
 from collect_node.schema.access import CreatedAccessToken, LoginCode, LoginOffer, LoginStart
@@ -30,6 +33,20 @@ class AccessService(Service):
         super().__init__(host)
         self._tokens, self._oidc = TokenManager(host), OidcClient(host.settings, host.config.network.ca_file)
         self.parts = (self._tokens,)
+
+    def list_owned(self, tenant: str) -> Mapping[str, Sequence[str]]:
+        records = self.host.access.list_records(time.time())
+        valid = [record for record in records if record.tenant == tenant and record.is_valid(time.time())]
+        return {"access tokens": [record.name for record in valid]}
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        revoked = [
+            replace(record, withdrawn=True)
+            for record in self.host.access.list_records(time.time())
+            if not record.withdrawn and record.tenant_epoch < epochs.get(record.tenant or "", 0)
+        ]
+        if revoked:
+            await self.host.share_records(self.host.access, *revoked)
 
     async def run(self) -> None:
         while True:

@@ -57,7 +57,8 @@ class TokenManager:
 
     def _list_token_records(self, tenant: str | None) -> list[AccessTokenRecord]:
         """List the records of one tenant, or all records if `tenant` is None."""
-        return [record for record in self._store.list_records(time.time()) if tenant in (None, record.tenant)]
+        records, epoch = self._store.list_records(time.time()), self._host.settings.get_tenant_epoch(tenant)
+        return [record for record in records if tenant in (None, record.tenant) and record.tenant_epoch >= epoch]
 
     @get("/v1/access-tokens", role="admin", scope="tenant")
     async def list_access_tokens(self, caller: Caller) -> list[AccessToken]:
@@ -124,6 +125,7 @@ class TokenManager:
             role=f"{role}@{tenant}" if tenant else role,
             created=int(now),
             expires=min(filter(None, (int(now + lifetime) if lifetime else 0, latest)), default=0),
+            tenant_epoch=self._host.settings.get_tenant_epoch(tenant),
         )
 
         async def add_and_share(enrollment: Enrollment) -> None:

@@ -55,6 +55,9 @@ class PluginAlerts:
         if len(entries) > MAX_SYMPTOMS:
             del entries[next(iter(entries))]
 
+    def forget_tenant(self, tenant: str) -> None:
+        self._by_tenant.pop(tenant, None)
+
     def list_symptoms(self) -> Iterator[Symptom]:
         oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
         for entries in self._by_tenant.values():

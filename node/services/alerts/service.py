@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from structlog import get_logger
 
@@ -37,6 +37,12 @@ class AlertService(Service):
 
     def list_warnings(self) -> Iterable[str]:
         return self._steward.list_warnings()
+
+    def forget_tenant(self, tenant: str) -> None:
+        self._scan.raised.forget_tenant(tenant)
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        await self._store.purge_tenants(epochs)
 
     def list_concerns(self, tenant: str | None) -> Iterable[Concern]:
         """List the open alerts about tasks and sites. A silence only holds back messages, so it does not count."""

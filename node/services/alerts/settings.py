@@ -93,6 +93,10 @@ class AlertRule(RequestBody, kw_only=True):
         return f"{self.metric} is {side} {str(self._bound).removesuffix('.0')}"
 
 
+def _drop_tenant_value(_name: str, value: Receiver | AlertRule, tenant: str) -> Receiver | AlertRule | None:
+    return None if value.tenant == tenant else value
+
+
 RECEIVERS: Setting[Receiver | None] = Setting(
     "alerts.receivers.*",
     Receiver,
@@ -101,6 +105,7 @@ RECEIVERS: Setting[Receiver | None] = Setting(
     check=Receiver.check,
     private=True,
     title="Alert receiver",
+    drop_tenant=_drop_tenant_value,
 )
 RULES: Setting[AlertRule | None] = Setting(
     "alerts.rules.*",
@@ -109,6 +114,7 @@ RULES: Setting[AlertRule | None] = Setting(
     "A custom alert rule: a threshold on a metric of scheduled tasks or nodes.",
     check=AlertRule.check,
     title="Alert rule",
+    drop_tenant=_drop_tenant_value,
 )
 WAIT = Setting(
     "alerts.wait",

@@ -115,6 +115,11 @@ class AlertTable(Generic[T]):
         if entries:
             await self._host.share_records(self._log, *entries)
 
+    def get_revision(self, name: str) -> int:
+        """Return when an entry was last changed, in Unix milliseconds, or 0."""
+        entry = self._get_entry(name)
+        return entry.revision if entry else 0
+
     def _get_entry(self, name: str) -> AlertEntry | None:
         return self._log.get(f"{self._kind} {name}".encode(errors="replace"))
 
@@ -128,6 +133,21 @@ class AlertStore:
         self.deliveries = AlertTable(host, "delivery", AlertDelivery, days=7)
         self.acknowledgements = AlertTable(host, "acknowledgement", Acknowledgement, days=7)
         self.silences = AlertTable(host, "silence", Silence, days=0)
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        """Remove the alerts and silences from before the epoch of their tenant. Raises Refused."""
+        alerts = [
+            name
+            for name, alert in self.alerts.get_all_values().items()
+            if alert.since.timestamp() * 1000 < epochs.get(alert.tenant or "", 0)
+        ]
+        silences = [
+            name
+            for name, silence in self.silences.get_all_values().items()
+            if self.silences.get_revision(name) < epochs.get(silence.tenant or "", 0)
+        ]
+        await self.alerts.put(dict.fromkeys(alerts))
+        await self.silences.put(dict.fromkeys(silences))
 
     def list_rules(self) -> list[str]:
         return [*BUILT_IN_RULES, *self._settings.get_all_values(RULES)]

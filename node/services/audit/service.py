@@ -12,6 +12,7 @@ from msgspec import Meta
 from structlog import get_logger
 
 from collect_node.schema.access import AuditCheck, AuditPage
+from node.api.context import Caller
 from node.api.request import PageSize, TenantFilter
 from node.api.response import JSON, NDJSON
 from node.api.route import get
@@ -67,6 +68,7 @@ class AuditService(Service):
     async def read_audit(
         self,
         tenant: TenantFilter,
+        caller: Caller,
         *,
         who: str | None = None,
         operation: str | None = None,
@@ -88,6 +90,8 @@ class AuditService(Service):
 
         """
         start = "" if since is None else _subtract_age(since)
+        if caller.tenant_epoch:  # earlier entries are those of a deleted tenant
+            start = max(start, format_timestamp(caller.tenant_epoch))
         call = ReadAuditEntries(
             who=who, operation=operation, on=on, refused=refused, since=start, until=until, tenant=tenant, limit=limit
         )

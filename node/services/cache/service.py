@@ -13,6 +13,7 @@ from node.services.cache.entry import CacheKey, CacheLevel
 from node.services.cache.memory import MemoryLevel
 from node.services.cache.mesh import AccessDisk, AccessDurableDisk, MeshLevel
 from node.services.cache.redis import RedisLevel
+from node.spec.tenant_grants import qualify_tenant
 
 MEMORY_BYTES = 16 << 20
 """Size of the first level, in bytes."""
@@ -74,7 +75,8 @@ class CacheService(Service):
         rotation.
         """
         secret = b"" if call.durable else self.host.ring.current.secret
-        return [CacheKey(secret, call.tenant, call.kind, key) for key in keys]
+        tenant = qualify_tenant(call.tenant, self.host.settings.get_tenant_epoch(call.tenant))
+        return [CacheKey(secret, tenant, call.kind, key) for key in keys]
 
     async def collect_metrics(self) -> Iterable[Metric]:
         about = "Look-ups in the cache, by the level that had the entry: memory, redis, mesh, or miss."
@@ -82,6 +84,9 @@ class CacheService(Service):
             Metric("collect_cache_lookups_total", "counter", about, n, {"tenant": tenant, "kind": kind, "level": level})
             for (tenant, kind, level), n in self._lookups.items()
         ]
+
+    def forget_tenant(self, tenant: str) -> None:
+        self._lookups = Counter({key: count for key, count in self._lookups.items() if key[0] != tenant})
 
     def list_warnings(self) -> Iterable[str]:
         if self._redis and self._redis.failure:

@@ -1,7 +1,7 @@
 """The settings that limit shards and memory, and what they mean for this node."""
 
 from collect_node.schema.spec import Count, Volume
-from node.config.setting import Setting
+from node.config.setting import Setting, drop_named_value, drop_qualified_value
 from node.config.values import MIN_WORKER_MEMORY
 from node.execution.watchdog import MemoryScope, ScopeKind
 from node.service import ServiceHost
@@ -45,6 +45,7 @@ def _declare_memory_setting(kind: ScopeKind, about: str) -> Setting[int | None]:
         f"The memory limit {about}.",
         check=_check_min_memory,
         title=f"Memory of a {kind}",
+        drop_tenant=drop_named_value if kind == "tenant" else drop_qualified_value,
     )
 
 

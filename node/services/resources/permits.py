@@ -14,7 +14,7 @@ import msgspec
 from collect_node.schema.spec import Count
 from node.calls import handles
 from node.clock import read_boottime
-from node.config.setting import Setting
+from node.config.setting import Setting, drop_qualified_value
 from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
 from node.execution.shared_rate import RENEWAL_INTERVAL
 from node.problems import build_refusal
@@ -34,6 +34,7 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
     None,
     "The limit on concurrent requests for all tasks with this `rate_key`, such as `{max = 16, adaptive = true}`.",
     title="Shared request limit",
+    drop_tenant=drop_qualified_value,
 )
 CLIENT_PREFIX = "@"
 """The id prefix of a permit held by an API client."""

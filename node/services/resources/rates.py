@@ -15,7 +15,7 @@ from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.clock import read_boottime
-from node.config.setting import Setting
+from node.config.setting import Setting, drop_qualified_value
 from node.execution.plugin_calls import RequestTurn
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
@@ -28,6 +28,7 @@ RATES: Setting[float | None] = Setting(
     None,
     'The rate limit that all tasks with this `rate_key` share, such as "50/s".',
     title="Shared rate limit",
+    drop_tenant=drop_qualified_value,
 )
 LOCK_TTL = 4.0
 """The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""

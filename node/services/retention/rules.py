@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from collect_node.schema.spec import Seconds
-from node.config.setting import Setting
+from node.config.setting import Setting, drop_named_value
 from node.core.scheduling.state import KEEP_RUNS
 
 MIN_RECORD_RETENTION = 3600.0
@@ -46,6 +46,7 @@ RULES: Setting[RetentionRule | None] = Setting(
     "The retention rule for a tenant (`retention.TENANT`) or for one task (`retention.TENANT:TASK`).",
     check=_check_retention_rule,
     title="Retention rule",
+    drop_tenant=drop_named_value,
 )
 RUNS = Setting(
     "tasks.keep_runs",

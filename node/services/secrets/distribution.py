@@ -12,7 +12,7 @@ operator wrote, stays on its node.
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 from structlog import get_logger
@@ -30,7 +30,7 @@ from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion
 from node.service import ServiceHost
-from node.spec.tenant_grants import DEFAULT, owns_secret
+from node.spec.tenant_grants import DEFAULT, owns_secret, parse_secret_owner
 from state.storage.cipher import Undecryptable
 from state.storage.durable import replace_file
 
@@ -128,8 +128,9 @@ class SecretDistribution:
         """Raise Refused if the token of a tenant would add one name too many to the catalog."""
         if tenant is None or self.catalog.get(name.encode()) is not None:
             return
-        names = (version.name for version in self.catalog.list_versions())
-        if sum(at.startswith(f"{tenant}.") or at.endswith(f"@{tenant}") for at in names) >= MAX_NAMES_PER_TENANT:
+        epoch = self._host.settings.get_tenant_epoch(tenant)
+        names = (version.name for version in self.catalog.list_versions() if version.tenant_epoch >= epoch)
+        if sum(parse_secret_owner(known) == tenant for known in names) >= MAX_NAMES_PER_TENANT:
             detail = f"a tenant may use {MAX_NAMES_PER_TENANT} names for secrets and connections: reuse a deleted one"
             raise build_refusal(403, "too-many-secrets", detail)
 
@@ -140,7 +141,13 @@ class SecretDistribution:
         host, known = self._host, self.catalog.get(name.encode())
         at_ms = max(read_wall_ms(), known.at_ms + 1 if known else 0)
         version = SecretVersion(
-            name=name, at_ms=at_ms, node=host.core.me, deleted=value is None, nodes=nodes, connection=info
+            name=name,
+            at_ms=at_ms,
+            node=host.core.me,
+            deleted=value is None,
+            nodes=nodes,
+            connection=info,
+            tenant_epoch=host.settings.get_tenant_epoch(parse_secret_owner(name)),
         )
         change, live = SecretChange(name=name, nodes=[], failed={}), self._list_live_nodes()
         await asyncio.gather(*(self._send_change(node, live[node], version, value, change) for node in live))
@@ -269,6 +276,32 @@ class SecretDistribution:
             raise build_refusal(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
         finally:
             self._host.health.broadcast_facts()
+
+    # ---- deleted tenants
+
+    def delete_orphaned_values(self, epochs: Mapping[str, int]) -> None:
+        """Delete the values of deleted tenants on this node, including files that an operator has written."""
+        for name in self._host.secrets.list_names():
+            if not (epoch := epochs.get(parse_secret_owner(name))):
+                continue
+            receipt = self._receipts.get(name)
+            with contextlib.suppress(OSError, Refused):  # the next round tries again
+                if receipt is not None and receipt.digest:
+                    is_orphaned = receipt.version.tenant_epoch < epoch
+                else:
+                    is_orphaned = (self._folder / name).stat().st_mtime * 1000 < epoch
+                if is_orphaned:
+                    self._apply_change(name, None, None)
+
+    async def delete_orphaned_versions(self, epochs: Mapping[str, int]) -> None:
+        """Mark the versions of deleted tenants as deleted. The next tenant's versions have later times, and stay."""
+        deletions = [
+            msgspec.structs.replace(version, at_ms=version.at_ms + 1, deleted=True, connection=None)
+            for version in self.catalog.list_versions()
+            if not version.deleted and version.tenant_epoch < epochs.get(parse_secret_owner(version.name), 0)
+        ]
+        if deletions:
+            await self._host.share_records(self.catalog, *deletions)
 
     # ---- catching up
 

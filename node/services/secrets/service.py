@@ -4,6 +4,7 @@ No answer contains a value. `node.execution.secrets` keeps the
 values of one node.
 """
 
+from collections.abc import Mapping, Sequence
 from typing import Annotated
 
 from aiohttp import web
@@ -23,7 +24,7 @@ from node.services.secrets.connections import ConnectionRoutes
 from node.services.secrets.distribution import SecretDistribution, SecretValue
 from node.spec.model import RequestBody
 from node.spec.problems import MASK, SpecProblems
-from node.spec.tenant_grants import may_use_secret, owns_secret
+from node.spec.tenant_grants import may_use_secret, owns_secret, parse_secret_owner
 
 MAX_VALUE_LENGTH = 64 * 1024
 """Maximum characters in a value. Certificates and keys have a few thousand."""
@@ -126,6 +127,22 @@ class SecretService(Service):
         if not (change.nodes or change.failed) and (known is None or known.deleted):
             raise build_not_found(f"no live node has the secret {name!r}; `collect secrets list` names them")
         return change
+
+    def list_owned(self, tenant: str) -> Mapping[str, Sequence[str]]:
+        names = {version.name for version in self._distribution.catalog.list_versions() if not version.deleted}
+        names = names.union(*(facts.secrets for facts in self.host.node_facts.values()))
+        owned = [name for name in names if parse_secret_owner(name) == tenant]
+        return {
+            "secrets": [name for name in owned if "@" not in name],
+            "connections": [name.partition("@")[0] for name in owned if "@" in name],
+        }
+
+    def forget_tenant(self, tenant: str) -> None:
+        self._distribution.delete_orphaned_values({tenant: self.host.settings.get_tenant_epoch(tenant)})
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        self._distribution.delete_orphaned_values(epochs)
+        await self._distribution.delete_orphaned_versions(epochs)
 
     async def run(self) -> None:
         await self._distribution.sync_forever()

@@ -18,14 +18,15 @@ from node.api.response import Reply
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
-from node.config.setting import Setting
+from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.plugin_calls import ReadPluginSetting
 from node.problems import build_validation_error
-from node.security.revisions import Revision, find_revision_conflicts
+from node.security.revisions import UNSET, Revision, find_revision_conflicts
 from node.service import Metric, Service, ServiceHost
 from node.services.settings.view import SettingsView
 from node.spec.model import RequestBody
-from node.spec.problems import SpecProblems
+from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.tenant_grants import DEFAULT
 
 T = TypeVar("T")
 
@@ -192,6 +193,7 @@ class SettingService(Service):
     ) -> Reply[SettingRevision]:
         who, expected = change.caller.name, change.if_revision
         revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
+        _refuse_tenant_deletion(revision)
         await self._check_values_on_peers(values)
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
@@ -233,3 +235,19 @@ class SettingService(Service):
         settings, changes = self._settings, msgspec.json.decode(call.json)
         known = {key: value for key, value in changes.items() if settings.find_setting(key)}
         return [(item.pointer, item.message) for item in settings.validate_changes(known).items]
+
+
+def _refuse_tenant_deletion(revision: Revision) -> None:
+    """Refuse to delete a tenant, or to undo its deletion: what it owns would pass to the next tenant of its name."""
+    problems = SpecProblems()
+    for key, edit in revision.edits.items():
+        name, pointer = key.partition(".")[2], f"/{escape_pointer(key)}"
+        is_temporary = revision.until_ms and edit.before == UNSET
+        if TENANT_EPOCHS.matches_key(key):
+            remedy = "leave it out; in place of a rollback, set the other keys with `collect config set`"
+            problems.add(pointer, f"records that the tenant {name} was deleted, which cannot be changed", remedy=remedy)
+        elif TENANTS.matches_key(key) and name != DEFAULT and (edit.value == UNSET or is_temporary):
+            remedy = f"use `collect tenant delete {name}`, which also removes what it owns"
+            problems.add(pointer, f"would delete the tenant {name}", remedy=remedy)
+    if problems.items:
+        raise build_validation_error(problems.items, "the change")

@@ -129,7 +129,7 @@ class SiteDirectory:
             require_caught_up(self._host)
             detail = "the main mesh does not know this credential: the site was replaced, or belongs to another mesh"
             raise build_refusal(401, "site-unknown", f"{detail}; get a new token with `collect sites add NAME`")
-        if site.revoked:
+        if site.revoked or site.tenant_epoch < self._host.settings.get_tenant_epoch(site.tenant):
             raise build_revoked_error(site)
         return site
 

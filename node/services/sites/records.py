@@ -16,6 +16,7 @@ from node.security.shared_records import R, SharedRecords
 
 MAX_SITES = 20_000
 MAX_RECORD_BYTES = 16 << 10
+DELETED_SUFFIX = " (deleted)"
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
@@ -47,6 +48,7 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
     `urls`: to dial in place of those of the nodes. `labels_version`: counts the changes of `labels`.
     `instance`: the process that may act as the site, which is its `starts`th. `predecessor`: the one before.
     `taken_over`: when an instance last registered that did not know its predecessor.
+    `tenant_epoch`: the epoch of its tenant when its token was issued.
     """
 
     name: str
@@ -65,6 +67,7 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
     instance: str = ""
     predecessor: str = ""
     taken_over: int = 0
+    tenant_epoch: int = 0
 
     @property
     def key(self) -> bytes:
@@ -76,6 +79,12 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
 
     def matches(self, labels: Mapping[str, str]) -> bool:
         return labels.items() <= self.labels.items()
+
+    def detach_from_tenant(self) -> "SiteRecord":
+        """Return the record after the deletion of its tenant: revoked, and of a tenant that nobody can create."""
+        return msgspec.structs.replace(
+            self, tenant=self.tenant + DELETED_SUFFIX, invitation=self.invitation + 1, revoked=True
+        )
 
     def merge(self, other: "SiteRecord") -> "SiteRecord":
         """Merge with another copy. The latest token wins, then its first use, then the latest instance."""

@@ -25,7 +25,14 @@ from node.security.site_tokens import SECRET_LENGTH, SiteToken, hash_credential
 from node.service import ServiceHost
 from node.services.sites.catalog import TaskCatalog
 from node.services.sites.exchange import choose_urls
-from node.services.sites.records import MAX_SITES, Authorities, SiteRecord, SiteRecords, derive_authority
+from node.services.sites.records import (
+    DELETED_SUFFIX,
+    MAX_SITES,
+    Authorities,
+    SiteRecord,
+    SiteRecords,
+    derive_authority,
+)
 from node.services.sites.settings import Urls, check_urls
 from node.services.sites.sightings import Sightings
 from node.services.sites.views import SiteViews
@@ -141,6 +148,7 @@ class SiteRoutes:
         await self._sightings.refresh()
         before, secret = self._check_addition(body, caller), secrets.token_bytes(SECRET_LENGTH)
         site = _build_record(body, caller, before, secret)
+        site = replace(site, tenant_epoch=self._host.settings.get_tenant_epoch(site.tenant))
         if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
             raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
         await self._host.share_records(self._records, site)
@@ -172,6 +180,9 @@ class SiteRoutes:
                 raise build_refusal(409, "too-many-sites", "there are too many sites: reuse the name of a revoked one")
         elif caller.tenant not in (None, site.tenant):
             raise build_refusal(409, "name-taken", f"the name {site.name!r} is taken: choose another")
+        elif site.tenant.endswith(DELETED_SUFFIX) and body.tenant is None:
+            detail = f"the tenant of the site {site.name} was deleted; name its new tenant, as in --tenant default"
+            raise build_refusal(409, "name-taken", detail)
         elif site.is_active and not body.replace:
             remedy = f"to move it to a new computer, use `collect sites add {site.name} --replace`"
             raise build_refusal(409, "name-taken", f"the site {site.name} has joined already; {remedy}")

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
 from aiohttp import web
 from structlog import get_logger
@@ -70,6 +70,16 @@ class SiteService(Service):
 
     async def collect_metrics(self) -> Iterable[Metric]:
         return await self._overview.collect_metrics()
+
+    def list_owned(self, tenant: str) -> Mapping[str, Sequence[str]]:
+        sites = self.directory.records.by_key.values()
+        return {"sites": [site.name for site in sites if site.tenant == tenant and not site.revoked]}
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        records = self.directory.records
+        orphans = [site for site in records.by_key.values() if site.tenant_epoch < epochs.get(site.tenant, 0)]
+        if orphans:
+            await self.host.share_records(records, *(site.detach_from_tenant() for site in orphans))
 
     async def run(self) -> None:
         try:

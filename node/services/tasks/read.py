@@ -291,7 +291,8 @@ class TaskReads:
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
-        if self._store.open_possibly_deleted_task(call.id).group.tenant != call.tenant:
+        group = self._store.open_possibly_deleted_task(call.id).group
+        if group.tenant != call.tenant or group.created_ms < self._host.settings.get_tenant_epoch(call.tenant):
             raise build_not_found(f"there is no task {call.id}")
 
     @handles

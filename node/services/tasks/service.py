@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
@@ -87,8 +87,16 @@ class TaskService(Service):
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )
+        self._store = store
+        self._purged_epochs: Mapping[str, int] = {}
         self.checks = (self._check_accepting_tasks,)
         host.settings.add_listener(RETRY.key, self._apply_default_retry)
+
+    async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
+        """Delete the tasks that only absent nodes had when their tenant was deleted, once such a node returns."""
+        if epochs != self._purged_epochs:
+            await self._store.delete_orphaned_tasks(epochs)
+            self._purged_epochs = epochs
 
     def _apply_default_retry(self) -> None:
         self.host.core.scheduler.default_retry = self.host.settings.get(RETRY)

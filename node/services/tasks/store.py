@@ -1,5 +1,9 @@
 """Reads and writes the tasks in the slots that this node holds. A write returns once enough disks have it."""
 
+import asyncio
+import uuid
+from collections.abc import Mapping
+
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
 from node.core import user_facts
@@ -8,12 +12,13 @@ from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
 from sharding.ids import TaskId, parse_task_id
-from state.commands import Command
+from state.commands import Command, Delete
 
 
 class TaskStore:
     def __init__(self, host: ServiceHost) -> None:
         self.core, self.driver, self.health = host.core, host.driver, host.health
+        self._settings = host.settings
 
     def open_task(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here, or was deleted."""
@@ -32,6 +37,34 @@ class TaskStore:
             return TaskReader(self.core, task, read_wall_ms(), archived)
         except KeyError:
             raise build_not_found(f"there is no task {task_id}") from None
+
+    def read_creation_time(self, tenant: str) -> int:
+        """Return now in Unix milliseconds. Even with a slow clock, a new task is not older than its tenant's epoch."""
+        return max(read_wall_ms(), self._settings.get_tenant_epoch(tenant))
+
+    async def delete_orphaned_tasks(self, epochs: Mapping[str, int]) -> None:
+        """Delete the tasks on this node that are older than the epoch of their tenant. Raises Refused."""
+        compactor = self.driver.compactor
+        for slot, ledger in list(self.core.replicator.ledgers.items()):
+            batches = {row.batch for row in compactor.batches.list_row_headers(slot) if row.tenant in epochs}
+            batches |= {batch for batch, entry in ledger.batches.items() if entry.tenant in epochs}
+            for batch in batches:
+                await self._delete_orphaned_batch(slot, batch, epochs)
+            await asyncio.sleep(0)
+
+    async def _delete_orphaned_batch(self, slot: int, batch: str, epochs: Mapping[str, int]) -> None:
+        ledger = self.core.replicator.ensure_ledger(slot)
+        stored = self.driver.compactor.read_archived(slot, batch) or ledger
+        entry = stored.batches.get(batch)
+        if entry is None or entry.created_ms >= epochs[entry.tenant]:
+            return
+        readers = (TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), stored) for index in entry.present)
+        if indexes := [reader.id.group_index for reader in readers if not reader.desired.deleted]:
+            self.driver.compactor.restore_batch(slot, batch)
+            fact = user_facts.build_command_fact(
+                ledger, batch, indexes, Delete(), writer=self.core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms()
+            )
+            await self.write_facts(slot, [fact])
 
     def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactWrite]:
         """Build the facts for the commands of one request. `key`: its Idempotency-Key."""

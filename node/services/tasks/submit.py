@@ -382,7 +382,11 @@ class TaskCreator:
                     slots=self._core.config.slots,
                 )
                 facts += user_facts.build_submit_facts(
-                    submission, origin, tenant=call.tenant, key=call.key, now_ms=read_wall_ms()
+                    submission,
+                    origin,
+                    tenant=call.tenant,
+                    key=call.key,
+                    now_ms=self._store.read_creation_time(call.tenant),
                 )
         if facts:
             level = await self._store.write_facts(slot, facts, durability=call.durability)

@@ -105,6 +105,8 @@ class HistoryTransfer:
         task = history.build_task().effective
         if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
+        if history.build_task().group.created_ms < self._host.settings.get_tenant_epoch(task.spec.tenant):
+            raise ValueError("the task is older than the deletion of a tenant of that name; submit it there instead")
         checked = self._submits.build_checker(legacy=history.build_task().is_legacy).check_line(task.raw)
         if checked.spec.isolated != task.spec.isolated:
             raise ValueError("it isolates the tenant, and this task is not isolated; submit the task there instead")

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -11,15 +10,17 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import NAME
 from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, get_caller, record_change
-from node.api.request import NameParam, decode_json, read_body
+from node.api.request import Confirmed, NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
 from node.clock import read_boottime
-from node.config.setting import TENANTS
-from node.problems import build_not_found, build_refusal, build_validation_error
+from node.config.setting import TENANT_EPOCHS, TENANTS
+from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import Metric, Service, ServiceHost
+from node.services.tenants.deletion import TenantDeletions
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, get_tenant_folder
@@ -29,6 +30,8 @@ COUNT_INTERVAL = 0.5
 """Seconds between counts in a small mesh. Nodes ask each other only while some tenant has a quota."""
 MAX_CALLS_PER_SECOND = 20
 """Maximum nodes that this node asks per second."""
+PURGE_INTERVAL = 1.0
+"""Seconds between two searches for records of deleted tenants, which a returning node may bring."""
 DISK_INTERVAL = 5.0
 DISK_SHARE = 0.02
 """Measuring folders takes at most this share of the time."""
@@ -59,18 +62,29 @@ def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
 
 class TenantService(Service):
     tag = "tenants"
-    settings = (TENANTS,)
+    settings = (TENANTS, TENANT_EPOCHS)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._usage = UsageTracker(host)
         self.parts = (self._usage,)
         self.guards = (self._require_tenant,)
+        self._deletions = TenantDeletions(host)
+        host.settings.add_listener(TENANT_EPOCHS.prefix, self._apply_settings)
         host.settings.add_listener(TENANTS.prefix, self._apply_settings)
+
+    def forget_tenant(self, tenant: str) -> None:
+        self._usage.forget_tenant(tenant)
+
+    def list_warnings(self) -> Iterable[str]:
+        return self._deletions.blocked.values()
 
     def _apply_settings(self) -> None:
         host, known = self.host, self.host.settings.get_all_values(TENANTS)
         tenants = {name: policy for name, policy in known.items() if re.match(str(NAME.pattern), name)}
+        self._deletions.apply_epochs()
+        for name in self._deletions.blocked:
+            tenants.pop(name, None)
         tenants.pop(UPSTREAM, None)  # so it has no tokens, which would reach the connections of `default`
         host.quotas.set_policies(tenants)
         host.core.scheduler.backlog.weights = {name: policy.weight for name, policy in tenants.items()}
@@ -81,8 +95,11 @@ class TenantService(Service):
                     (root / get_tenant_folder(name)).mkdir(parents=True, exist_ok=True)
 
     async def _require_tenant(self, request: web.Request) -> None:
-        """Refuse the tokens of a tenant that is gone. A rollback of the settings can leave some."""
-        own = get_caller(request).tenant
+        """Refuse the tokens of a tenant that is gone. A node that had not heard of the deletion may have made some."""
+        caller = get_caller(request)
+        own = caller.tenant
+        if caller.tenant_epoch < self.host.settings.get_tenant_epoch(own):
+            raise build_refusal(403, "tenant", f"your token is for the tenant {own!r}, which was deleted")
         if own is not None and own not in self.host.quotas.tenants:
             detail = f"your token is for the tenant {own!r}, which does not exist on this node"
             raise build_refusal(403, "tenant", detail)
@@ -106,10 +123,18 @@ class TenantService(Service):
 
     async def run(self) -> None:
         try:
-            await asyncio.gather(self._count_usage_forever(), self._measure_storage_forever())
+            await asyncio.gather(self._count_usage_forever(), self._measure_storage_forever(), self._purge_forever())
         finally:
             self._usage.count_daily_usage()
             await self._usage.daily.save()
+
+    async def _purge_forever(self) -> None:
+        while True:
+            if self._deletions.blocked:
+                self._apply_settings()
+            with contextlib.suppress(Refused):  # the next round tries again
+                await self._deletions.purge_records()
+            await asyncio.sleep(PURGE_INTERVAL)
 
     async def _count_usage_forever(self) -> None:
         while True:
@@ -186,20 +211,32 @@ class TenantService(Service):
         await self._usage.refresh_usage()
         return self._describe_tenant(name, policy)
 
-    @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503))
-    async def delete_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+    @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503), destroys=True)
+    async def delete_tenant(
+        self, tenant: NameParam, caller: Caller, request: web.Request, *, confirmed: Confirmed = False
+    ) -> Tenant:
         """Delete a tenant that has no tasks.
 
-        Its tokens are revoked, so that no later tenant of this name inherits them. Its folder and its secrets stay.
+        Its tokens and sites are revoked, and its secrets, connections and settings are deleted. Its folder is moved to
+        `tenants/.deleted`. A later tenant of this name inherits nothing.
         """
         deleted = await self.read_tenant(tenant)
-        tasks = sum(answer.get_use(tenant).kept for answer in self._usage.answers.values())
-        if tasks and tenant != DEFAULT:
-            remedy = f"delete them first; `collect list --tenant {tenant}` names them"
-            raise build_refusal(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
-        tokens = [record for record in self.host.access.list_records(time.time()) if record.tenant == tenant]
-        if revoked := [msgspec.structs.replace(record, withdrawn=True) for record in tokens]:
-            await self.host.share_records(self.host.access, *revoked)
-        await self.host.settings.update({TENANTS.prefix + tenant: None}, who=caller.name)
+        if tenant == DEFAULT:  # it always exists, and only loses its weight and quotas
+            await self.host.settings.update({TENANTS.prefix + tenant: None}, who=caller.name)
+        else:
+            self._check_deletion(tenant)
+            owned = ", ".join(["quotas", *self._deletions.describe_owned(tenant)])
+            effect = f"the tenant {tenant} would be deleted with its {owned}, and its folder moved to tenants/.deleted"
+            require_confirmation([Loss(effect=effect, rows=0)], confirmed=confirmed)
+            await self._deletions.delete_tenant(tenant, caller.name)
         record_change(request, deleted.policy, None)
         return deleted
+
+    def _check_deletion(self, tenant: str) -> None:
+        uses = [answer.get_use(tenant) for answer in self._usage.answers.values()]
+        if tasks := sum(use.kept for use in uses):
+            remedy = f"delete them first; `collect list --tenant {tenant}` names them"
+            raise build_refusal(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
+        if variables := sorted({variable for use in uses for variable in use.variables}):
+            detail = f"nodes have secrets of the tenant {tenant} in their environment: {', '.join(variables)}"
+            raise build_refusal(409, "environment", f"{detail}; restart them without these variables")

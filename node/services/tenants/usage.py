@@ -5,7 +5,7 @@ import contextlib
 import os
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -16,7 +16,7 @@ from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.runtime.quotas import DAY
 from node.service import ServiceHost
-from node.spec.tenant_grants import DEFAULT, get_tenant_folder
+from node.spec.tenant_grants import DEFAULT, get_tenant_folder, parse_secret_owner, qualify_tenant
 from state.storage.durable import replace_file
 
 VERSION = 1
@@ -32,7 +32,8 @@ ROTATION_INTERVAL = 5.0
 class DailyCounts:
     """What each node has counted for each tenant today. It outlasts a restart of this node and the death of others."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, get_epoch: Callable[[str], int] = lambda _: 0) -> None:
+        self._get_epoch = get_epoch
         self._path, self._day, self._counts = path, 0, CountsByTenant()
         self._changed = False
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the counts then start at 0
@@ -46,7 +47,7 @@ class DailyCounts:
 
     def get_counts(self, tenant: str, quota: str) -> dict[str, int]:
         """Return the count of each node."""
-        return self._counts.setdefault(tenant, {}).setdefault(quota, {})
+        return self._counts.setdefault(qualify_tenant(tenant, self._get_epoch(tenant)), {}).setdefault(quota, {})
 
     def raise_count(self, tenant: str, quota: str, node: str, count: int) -> None:
         if count > self.get_counts(tenant, quota).get(node, 0):
@@ -63,7 +64,10 @@ class DailyCounts:
 
 
 class TenantUse(msgspec.Struct, kw_only=True):
-    """One tenant's use of one node. `kept`: its tasks in any state. `portion`: the jobs that the node wants to run."""
+    """One tenant's use of one node. `kept`: its tasks in any state. `portion`: the jobs that the node wants to run.
+
+    `epoch`: that of the tenant on the node. `variables`: the environment variables that set its secrets there.
+    """
 
     tasks: int = 0
     kept: int = 0
@@ -73,6 +77,8 @@ class TenantUse(msgspec.Struct, kw_only=True):
     submitted: int = 0
     storage: int = 0
     daily: dict[str, int] = {}
+    epoch: int = 0
+    variables: list[str] = []
 
 
 class NodeUse(msgspec.Struct):
@@ -95,13 +101,16 @@ class UsageTracker:
 
     def __init__(self, host: ServiceHost) -> None:
         self._host, self._quotas, self._scheduler = host, host.quotas, host.core.scheduler
-        self.daily = DailyCounts(host.data / "tenants.daily")
+        self.daily = DailyCounts(host.data / "tenants.daily", host.settings.get_tenant_epoch)
         self.answers: dict[NodeId, NodeUse] = {}
         self._counted = Counter[tuple[str, str]]()
         self._storage: dict[str, int] = {}
         self._shares: dict[str, int] = {}
         self._allowed: dict[str, int] = {}
         self._lock = asyncio.Lock()
+        self._variables = {
+            name: variable for name in host.secrets.list_names() if (variable := host.secrets.find_env_variable(name))
+        }
 
     # ---- this node
 
@@ -127,7 +136,19 @@ class UsageTracker:
             submitted=self._quotas.submitted[tenant],
             storage=self._storage.get(tenant, 0),
             daily={quota: self.daily.get_counts(tenant, quota).get(self._scheduler.me, 0) for quota in DAILY_QUOTAS},
+            epoch=self._host.settings.get_tenant_epoch(tenant),
+            variables=[variable for name, variable in self._variables.items() if parse_secret_owner(name) == tenant],
         )
+
+    def forget_tenant(self, tenant: str) -> None:
+        """Start the counts of a deleted tenant from zero."""
+        self._host.run_counters.forget_tenant(tenant)
+        self._quotas.used.pop(tenant, None)
+        self._storage.pop(tenant, None)
+        for quota in DAILY_QUOTAS:
+            self._counted.pop((tenant, quota), None)
+        for answer in self.answers.values():
+            answer.tenants.pop(tenant, None)
 
     def count_daily_usage(self) -> None:
         """Add what was read since the last call."""
@@ -164,6 +185,8 @@ class UsageTracker:
             self.limit_scheduler()
 
     def _record_response(self, node: NodeId, answer: NodeUse) -> None:
+        get_epoch = self._host.settings.get_tenant_epoch
+        answer.tenants = {tenant: use for tenant, use in answer.tenants.items() if use.epoch == get_epoch(tenant)}
         before, self.answers[node] = self.answers.get(node, answer), answer
         for tenant, use in answer.tenants.items():
             if node != self._scheduler.me:

@@ -42,7 +42,7 @@ def test_the_tokens_of_a_deleted_tenant_stay_invalid(capsys: Capture) -> None:
     capsys.readouterr()
     assert run_command(["access", "create", "anna", "--role", "viewer", "--tenant", "brief"]) == OK
     Path("token").write_text(capsys.readouterr().out)
-    assert run_command(["tenant", "delete", "brief"]) == OK
+    assert run_command(["tenant", "delete", "brief", "--yes"]) == OK
     assert run_command(["tenant", "create", "brief"]) == OK
     assert run_command(["list", "--token-file", "token"]) == FAILED
 
@@ -64,11 +64,11 @@ def test_invalid_arguments_are_explained(capsys: Capture, command: str, code: in
     assert message in capsys.readouterr().err
 
 
-def test_a_token_is_refused_when_the_settings_lose_its_tenant(capsys: Capture) -> None:
+def test_the_settings_cannot_delete_a_tenant(capsys: Capture) -> None:
     assert run_command(["tenant", "create", "unset"]) == OK
     capsys.readouterr()
     assert run_command(["access", "create", "anna", "--role", "viewer", "--tenant", "unset"]) == OK
     Path("token").write_text(capsys.readouterr().out)
-    assert run_command(["config", "unset", "tenants.unset"]) == OK
-    assert run_command(["list", "--token-file", "token"]) == FAILED
-    assert "which does not exist" in capsys.readouterr().err
+    assert run_command(["config", "unset", "tenants.unset"]) != OK
+    assert "collect tenant delete unset" in capsys.readouterr().err
+    assert run_command(["list", "--token-file", "token"]) == OK
