@@ -214,6 +214,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         site: For a sink: it stores the records of this site, in a destination that it shares with other sites. Each
             record has the name in the field `_site`, which is also the first field of any key. The task id is that of
             this site alone. Whatever the sink replaces, deletes or counts, it must leave the other sites out.
+        connection_url: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
         read_only: For a source at a site: the options come from the main mesh, which must not change anything here.
 
     """
@@ -249,3 +250,4 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
     site: str = ""
     read_only: bool = False
+    connection_url: str = ""

@@ -11,6 +11,7 @@ import ipaddress
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 
@@ -20,6 +21,8 @@ _USER = re.compile(r"[^\x00-\x20\x7f\\\[\]]*")
 _SERVER = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<name>[^:]*))(?::(?P<port>[0-9]{1,5}))?")
 _NAME = re.compile(r"(?:[a-z0-9_-]{1,63}\.)*(?![0-9]+$|0x[0-9a-f]*$)[a-z0-9_-]{1,63}")
 """The last label is not a number, because resolvers read `0x7f.1` and `2130706433` as IPv4 addresses."""
+_PARENT_SEGMENT = re.compile(r"(^|[/\\])\.\.\s*([/\\;\0]|$)")
+MAX_DECODINGS = 4
 MAX_NAME_LENGTH = 253
 """Characters of a DNS name (RFC 1035)."""
 
@@ -78,6 +81,16 @@ def parse_hosts(address: str) -> list[str]:
             raise InvalidHost(text)
         hosts.append(normalize_host(server["ipv6"] or server["name"], http=http))
     return hosts
+
+
+def has_parent_segment(path: str) -> bool:
+    """Check whether any client or server may read a part of the path as `..`.
+
+    They decode `%2e` once or several times, drop tabs and line breaks, take a backslash for a slash, or ignore `;x`.
+    """
+    for _ in range(MAX_DECODINGS):
+        path = unquote(path)
+    return _PARENT_SEGMENT.search(re.sub(r"[\t\r\n]", "", path)) is not None or unquote(path) != path
 
 
 def find_addresses(options: msgspec.Struct) -> Iterator[str]:

@@ -42,6 +42,7 @@ delivery never depends on them.
     worker           the main program of a worker process
     worker_protocol  the messages between a node and its workers
     roots            the folders in which plugins may read and write
+    environment      hides the credentials in the environment from the libraries in a worker
     sandbox          what the plugins of an isolated tenant may reach
     programs         the programs that tasks may run
     installer        installs connectors with pip

@@ -662,6 +662,7 @@ class JobPlugins:
             network=host.network,
             locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._describe_holder),
             isolated=isolated,
+            connection_url="" if connection is None else connection.info.url,
             read_only=self.job.tenant == UPSTREAM,
             secrets=secrets,
             max_download=max_download if self.byte_quota is None else min(max_download, self.byte_quota),

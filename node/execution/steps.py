@@ -1,13 +1,13 @@
 """Runs the `[[steps]]` of a task in order, after its run was published."""
 
 import asyncio
-import os
 import re
 from collections.abc import Callable
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.spec import StepSpec
 from node.core.protocol.jobs import JobReport
+from node.execution.environment import read_original_variables
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import VARIABLE_PREFIX, mask_secrets
 from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql_sinks
@@ -70,7 +70,7 @@ class StepRunner:
             "COLLECT_RECORDS": str(plugins.job.records),
         }
         if plugins.job.as_caller:
-            own = {name: os.environ[name] for name in os.environ.keys() - step.env.keys()}
+            own = {name: value for name, value in read_original_variables().items() if name not in step.env}
             variables = {name: value for name, value in own.items() if not name.startswith(VARIABLE_PREFIX)} | variables
         try:
             async with asyncio.timeout(step.timeout):

@@ -23,6 +23,7 @@ import uvloop
 
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress, BundleQueue, BundleRun
+from node.execution.environment import hide_credential_variables
 from node.execution.job import JobRun, build_refusal_report
 from node.execution.loop import StopReason
 from node.execution.plugin_context import PluginCounters
@@ -204,6 +205,7 @@ async def serve_node(sock: socket.socket) -> None:
 
 def main() -> None:
     descriptor, parent = (int(argument) for argument in sys.argv[1:3])
+    hide_credential_variables()
     exit_with_parent(parent)
     with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
         Path("/proc/self/oom_score_adj").write_text("500")

@@ -33,10 +33,11 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.companions import explain_incomparable
+from node.spec.credentials import list_credential_warnings, refuse_url_credentials
 from node.spec.effective import SpecShape, has_placed_sides, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
-from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
+from node.spec.plugins import KINDS, MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
@@ -108,6 +109,7 @@ class SpecCache(msgspec.Struct, frozen=True):
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
         has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
+        has_references = has_references or (b"?" in data and bool(list_credential_warnings(spec)))
         large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
         return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, hints)
 
@@ -165,6 +167,12 @@ class SpecChecker:
                 problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
             spec.tenant = self._token_tenant
         spec.isolated = self._is_tenant_isolated(spec.tenant)
+
+    def _check_url_credentials(self, spec: TaskSpec, problems: SpecProblems) -> None:
+        for role, table in (("source", spec.source), *(("sink", sink) for sink in spec.sink)):
+            plugin = self._plugins.registry.find_plugin(KINDS[role], str(table.get("plugin")))
+            if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
+                refuse_url_credentials(table, f"/{role}", problems)
 
     def _is_tenant_isolated(self, tenant: str) -> bool:
         return self._token_tenant is not None or (tenant != DEFAULT and tenant in self._tenants)
@@ -268,6 +276,7 @@ class SpecChecker:
         """Apply the rules and check the plugins. `single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
+        self._check_url_credentials(spec, problems)
         _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
         if spec.sites is not None:
             check_site_rules(spec, problems)

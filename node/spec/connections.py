@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from collect_node.plugin import InvalidOption, Plugin
-from collect_node.plugin.hosts import InvalidHost, parse_hosts
+from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
 from collect_node.plugin.options import check_hosts
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -56,7 +56,6 @@ _CREDENTIAL = re.compile(
 _RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
 """A parameter with such a value is probably a key, whatever its name."""
 _PUBLIC_HEADER = re.compile(r"accept.*|content-type|user-agent|prefer|.*version", re.IGNORECASE)
-_PARENT_FOLDER = re.compile(r"(^|[/\\])\.\.([/\\]|$)")
 _SAMPLE_URLS = (
     *(f"{scheme}://user@db.example.com/shop" for scheme in ("postgresql", "mysql", "mssql", "mongodb", "clickhouse")),
     *(f"{scheme}://db.example.com" for scheme in ("https", "redis", "amqp")),
@@ -441,11 +440,8 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
         if given.startswith("{parent") and table.get("parent"):  # a response names it; see `EndpointReader`
             return request
         rest = _strip_base(given, before) or _strip_base(given, base) or given
-        if (
-            addresses.get_scheme(rest)
-            or rest.startswith("//")
-            or _PARENT_FOLDER.search(unquote(rest.partition("?")[0]))
-        ):
+        path = rest if get_store_option(base) else re.split(r"[?#]", rest)[0]
+        if addresses.get_scheme(rest) or rest.startswith("//") or has_parent_segment(path):
             remedy = f"give a path relative to {base}"
             raise InvalidOption(option, f"lies outside the connection {info.name!r}", remedy=remedy)
         return request | {option: join_address(base, rest)}
@@ -454,7 +450,9 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
 
 
 def join_address(base: str, path: str) -> str:
-    return base + path if path.startswith("?") else f"{base.rstrip('/')}/{path.removeprefix('/')}"
+    """Join a base and a relative path. In a file store, `?` is a wildcard and does not begin a query."""
+    is_query = path.startswith("?") and not get_store_option(base)
+    return base + path if is_query else f"{base.rstrip('/')}/{path.removeprefix('/')}"
 
 
 def unbind_table(table: PluginTable) -> PluginTable:

@@ -5,10 +5,12 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.problems import SpecProblems
 
 _NAME = re.compile(
-    r"(.*[-_])?(authorization|cookie|api[-_]?key|token|secret|password|passwd|pwd|signature)|key|sig",
+    r"(.*[-_])?(authorization|cookie|api[-_]?key|token|secret|password|passwd|pwd|signature|credential|jwt)|key|sig"
+    r"|(access|auth|api)token",
     re.IGNORECASE,
 )
 
@@ -29,6 +31,23 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
         for name, tables in sections.items()
         for location, remedy in _find_credentials(tables, name)
     ]
+
+
+def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+    """Report a token in the HTTP address of a source or sink that has the option `params`, without repeating it."""
+    for option in ("url", "path"):
+        url = table.get(option)
+        if isinstance(url, str) and url.startswith(("http://", "https://")):
+            query = parse_qsl(url.partition("?")[2].partition("#")[0])
+            for name in [name for name, value in query if is_credential(name) and _is_literal_text(value)]:
+                remedy = (
+                    f'run `collect secrets set NAME`, and move it to params = {{{name[:64]} = {{secret = "NAME"}}}}'
+                )
+                problems.add(f"{pointer}/{option}", f"has the credential {name[:64]} in clear text", remedy=remedy)
+    parents = table.get("parent")
+    for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):
+        if isinstance(parent, dict):
+            refuse_url_credentials(parent, f"{pointer}/parent" + f"/{index}" * isinstance(parents, list), problems)
 
 
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:

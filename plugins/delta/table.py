@@ -18,6 +18,7 @@ import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Schema, Type, types
 from collect_node.plugin.exact_json import to_text
+from plugins.delta.confinement import LOG_FOLDER, LogGuard
 from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     import pyarrow as pa
     from deltalake import DeltaTable
 
-LOG_FOLDER = "_delta_log"
 CHECKPOINT_INTERVAL = 50
 """Commits between two checkpoints. Each load of the table reads the commits after the last one."""
 RETENTION = "collect.retentionDays"
@@ -92,6 +92,7 @@ class _Log(msgspec.Struct):
 class DeltaLakeTable(LakeTable[Any]):
     metadata_folder, partitions_empty_text = LOG_FOLDER, False
     uri: str
+    guard: LogGuard
     storage: dict[str, str] | None = None
 
     @classmethod
@@ -108,7 +109,14 @@ class DeltaLakeTable(LakeTable[Any]):
         if misread := re.search(r"%[0-9A-Fa-f]{2}|\\", unquote(table.uri)):  # it would open another folder
             reason = f"the package deltalake cannot open a folder whose path contains {misread[0]}"
             raise Permanent(f"{path}: {reason}; choose another name", code="path")
+        table.guard = LogGuard(table.store, path, table.uri)
         return table
+
+    def _check_log(self, names: list[str], version: int | None = None) -> None:
+        """Call it before the package reads the log. `names`: the files of the log."""
+        if not is_url(self.options.path):
+            self.guard.check_links(self.context.roots.resolve(f"{self.options.path}/{LOG_FOLDER}"))
+        self.guard.check_checkpoints(names, version)
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
@@ -126,9 +134,11 @@ class DeltaLakeTable(LakeTable[Any]):
         import pyarrow as pa
         from deltalake import DeltaTable
 
-        if not any(name[0].isdigit() for name in self.store.list_files(LOG_FOLDER)):
+        log_files = self.store.list_files(LOG_FOLDER)
+        if not any(name[0].isdigit() for name in log_files):
             return None
         with self._translate_errors():
+            self._check_log(log_files, version)
             table = DeltaTable(self.uri, version, self.storage)
             fields = {field["name"]: field for field in msgspec.json.decode(table.schema().to_json())["fields"]}
             columns = table.metadata().partition_columns
@@ -154,6 +164,7 @@ class DeltaLakeTable(LakeTable[Any]):
 
         flat = actions.flatten()
         names = {*flat.column_names}
+        self.guard.check_deletion_vectors(flat)
 
         def list_values(name: str) -> list[Any]:
             return list_json_values(flat[name]) if name in names else [None] * len(flat)
@@ -246,6 +257,7 @@ class DeltaLakeTable(LakeTable[Any]):
             return False
         if log and version % CHECKPOINT_INTERVAL == 0:
             with contextlib.suppress(Permanent, Retryable), self._translate_errors():  # it only makes loads faster
+                self._check_log(self.store.list_files(LOG_FOLDER))
                 log.table.update_incremental()
                 log.table.create_checkpoint()
         return True
@@ -293,6 +305,7 @@ class DeltaLakeTable(LakeTable[Any]):
         from deltalake import DeltaTable
 
         with self._translate_errors():
+            self._check_log(self.store.list_files(LOG_FOLDER))
             table = DeltaTable(self.uri, storage_options=self.storage)
             hours = math.ceil(seconds / 3600)
             is_set = {REMOVAL_RETENTION, RETENTION} & {*table.metadata().configuration} == {REMOVAL_RETENTION}

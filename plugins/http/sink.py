@@ -55,6 +55,9 @@ REJECTION_STATUSES = frozenset({400, 422})
 class WebhookOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("Where to post the records.", "https://example.org/hooks/orders")]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
+    params: Annotated[
+        dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "HOOK_TOKEN"}})
+    ] = {}
     auth: Annotated[Auth | None, about("How to sign in.")] = None
     batch_size: Annotated[int, about("The most records in one request.", 1), formerly("batch")] = 500
     body: Annotated[
@@ -122,7 +125,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
         response = await self._client.send_request(
             lambda credentials: HttpRequest(
                 method="POST",
-                url=URL(options.url),
+                url=URL(options.url).extend_query(options.params),
                 headers={"Content-Type": "application/json", **options.headers, **self._sign_request(body)}
                 | ({} if credentials is None else dict(credentials.headers)),
                 body=body,

@@ -158,7 +158,7 @@ class Postgresql(ServerDatabase):
             host=url.socket or settings.address or url.host,
             port=url.port,
             user=url.user,
-            password=settings.password,
+            password=settings.password or "",  # with None, the driver would read ~/.pgpass
             database=url.database or None,
             statement_cache_size=0,
             server_settings=_REPLICATION_SETTINGS if settings.replication else None,

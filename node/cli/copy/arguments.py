@@ -202,11 +202,12 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
             f"{'--source-format' if role == 'source' else '--format'} applies to files, not to this {role}"
         )
     table |= copy.deepcopy(connection.options) | ({"password": connection.password} if connection.password else {})
-    if (role, table["plugin"]) == ("source", "http"):
-        url = urlsplit(table["url"])
+    option = "url" if "url" in table else "path"
+    if table["plugin"] in ("http", *FILE_PLUGINS) and str(table.get(option)).startswith(("http://", "https://")):
+        url = urlsplit(table[option])
         pairs = parse_qsl(url.query, keep_blank_values=True)
         if hidden := {name: value for name, value in pairs if is_credential(name)}:
-            table["url"] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
+            table[option] = url._replace(query=urlencode([pair for pair in pairs if pair[0] not in hidden])).geturl()
             table["params"] = table.get("params", {}) | hidden
     return table
 

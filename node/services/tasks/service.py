@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
+from node.clock import read_boottime
 from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
@@ -44,6 +45,8 @@ REFUSE = Setting(
     "If set, submits are refused with this message. Existing tasks keep running.",
     title="Refuse new tasks",
 )
+PURGE_SHARE = 0.002
+"""The search for tasks of deleted tenants takes at most this share of the time."""
 RECORDS = {
     "read": "Records read from sources.",
     "written": "Records written to sinks.",
@@ -88,15 +91,18 @@ class TaskService(Service):
             LatencyProbe(host.rules),
         )
         self._store = store
+        self._purge_due = 0.0
         self._purged_epochs: Mapping[str, int] = {}
         self.checks = (self._check_accepting_tasks,)
         host.settings.add_listener(RETRY.key, self._apply_default_retry)
 
     async def purge_tenants(self, epochs: Mapping[str, int]) -> None:
         """Delete the tasks that only absent nodes had when their tenant was deleted, once such a node returns."""
-        if epochs != self._purged_epochs:
+        began = read_boottime()
+        if epochs != self._purged_epochs or began >= self._purge_due:
             await self._store.delete_orphaned_tasks(epochs)
             self._purged_epochs = epochs
+            self._purge_due = began + (read_boottime() - began) / PURGE_SHARE
 
     def _apply_default_retry(self) -> None:
         self.host.core.scheduler.default_retry = self.host.settings.get(RETRY)

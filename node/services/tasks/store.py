@@ -50,6 +50,7 @@ class TaskStore:
             batches |= {batch for batch, entry in ledger.batches.items() if entry.tenant in epochs}
             for batch in batches:
                 await self._delete_orphaned_batch(slot, batch, epochs)
+                await asyncio.sleep(0)
             await asyncio.sleep(0)
 
     async def _delete_orphaned_batch(self, slot: int, batch: str, epochs: Mapping[str, int]) -> None:

@@ -129,12 +129,17 @@ class TenantService(Service):
             await self._usage.daily.save()
 
     async def _purge_forever(self) -> None:
+        deleted = asyncio.Event()
+        self.host.settings.add_listener(TENANT_EPOCHS.prefix, deleted.set)
         while True:
+            deleted.clear()
             if self._deletions.blocked:
                 self._apply_settings()
             with contextlib.suppress(Refused):  # the next round tries again
                 await self._deletions.purge_records()
-            await asyncio.sleep(PURGE_INTERVAL)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PURGE_INTERVAL):
+                    await deleted.wait()
 
     async def _count_usage_forever(self) -> None:
         while True:

@@ -151,6 +151,10 @@ class FileOptions(PluginOptions, kw_only=True):
         dict[str, MaybeSecret],
         about("Headers of the requests, if `path` is a URL.", {"Authorization": {"secret": "FILES_TOKEN"}}),
     ] = {}
+    params: Annotated[
+        dict[str, MaybeSecret],
+        about("Parameters to add to the query, if `path` is a URL.", {"token": {"secret": "FILES_TOKEN"}}),
+    ] = {}
     min_age: Annotated[
         Annotated[float, msgspec.Meta(ge=0)] | None,
         about(
@@ -172,8 +176,9 @@ class FileOptions(PluginOptions, kw_only=True):
             detect_codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        if self.headers and not self.path.startswith(("http://", "https://")):
-            yield report_ignored("headers", "unless path is an http or https URL")
+        for option, value in (("headers", self.headers), ("params", self.params)):
+            if value and not self.path.startswith(("http://", "https://")):
+                yield report_ignored(option, "unless path is an http or https URL")
         yield from find_ignored_access(self)
         if self.min_age is not None and is_url(self.path) and not self.path.startswith("sftp://"):
             yield report_ignored("min_age", "unless path is in a folder or on an SFTP server")

@@ -124,5 +124,5 @@ async def open_location(context: PluginContext) -> FileLocation:
     if is_url(options.path):
         from plugins.files.stores.web import WebFile  # few workers need it, and it takes long to load
 
-        return WebFile(options.path, options.headers, context)
+        return WebFile(options.path, options.headers, options.params, context)
     return LocalFiles(context.roots, options.path)

@@ -43,9 +43,12 @@ _CONTENT_RANGE = re.compile(r"bytes 0-\d+/(\d+)")
 
 
 class WebFile(FileLocation):
-    def __init__(self, path: str, headers: Mapping[str, str], context: PluginContext) -> None:
+    def __init__(
+        self, path: str, headers: Mapping[str, str], params: Mapping[str, str], context: PluginContext
+    ) -> None:
         assert context.http is not None, "this host has no HTTP"
-        self._url, self._headers = URL(path), {**headers, "Accept-Encoding": "identity"}
+        self._url = URL(path).extend_query(params)
+        self._headers = {**headers, "Accept-Encoding": "identity"}
         self._http, self._loop = context.http, asyncio.get_running_loop()
         self._name = str(self._url.with_user(None).with_query(None).with_fragment(None))
         self._max_download, self._bound_secrets = context.max_download, EchoFilter(context).bound_secrets

@@ -171,7 +171,10 @@ async def test_a_node_that_was_away_brings_nothing_back(tmp_path: Path) -> None:
         with closing(RunningNode(tmp_path, "b", join=first.token)) as second:
             host = second.app.host
             await wait_until(lambda: host.secrets.read_value("acme.KEY") == "new value", "it has the new secret")
-            await wait_until(lambda: not second.run(host.counts.read()), "the task is gone")
+            second.run(wait_until_ready(first.app, second.app))
+            await wait_until(
+                lambda: not any(node.run(node.app.host.counts.read()) for node in (first, second)), "no task"
+            )
             await wait_until(
                 lambda: not any(any(service.list_owned("acme").get("sites", ())) for service in host.services),
                 "the site is revoked",

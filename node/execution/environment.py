@@ -1,0 +1,35 @@
+"""Hides from the libraries in a worker the variables from which they would take credentials and addresses.
+
+deltalake fills each missing storage option from the environment, also from a variable without the prefix `AWS_`.
+asyncpg reads the variables of libpq. Neither can be told not to.
+"""
+
+import os
+import re
+
+_READ_BY_LIBRARIES = re.compile(
+    r"(AWS|AZURE|MSI|IDENTITY|FABRIC)_.*|PG(PASS|HOST|PORT|USER|DATABASE|SERVICE|SSL|GSS|KRB|TARGET|OPTIONS).*"
+    r"|(SESSION_|BEARER_|SAS_)?TOKEN|(SECRET_)?ACCESS_KEY(_ID)?|(ACCOUNT|MASTER|SAS)_KEY|ENDPOINT(_URL)?|PROXY_URL"
+    r"|(CLIENT|TENANT|AUTHORITY|OBJECT)_(ID|SECRET|HOST)|FEDERATED_TOKEN_FILE|USE_(EMULATOR|AZURE_CLI)",
+    re.IGNORECASE,
+)
+_NO_DEFAULTS = {
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+    "AWS_EC2_METADATA_DISABLED": "true",
+}
+"""Without these, the AWS library in deltalake reads `~/.aws` and asks the metadata service of the host."""
+_original: dict[str, str] = {}
+
+
+def hide_credential_variables() -> None:
+    """Remove these variables from the process. Call it before any thread starts."""
+    _original.update(os.environ)
+    for name in filter(_READ_BY_LIBRARIES.fullmatch, _original):
+        del os.environ[name]
+    os.environ.update(_NO_DEFAULTS)
+
+
+def read_original_variables() -> dict[str, str]:
+    """Return the environment with which the process was started."""
+    return dict(_original or os.environ)
