@@ -13,13 +13,14 @@ import msgspec
 from structlog import get_logger
 
 from node.config.config import KEYS
-from node.config.setting import TENANT_EPOCHS, Setting
+from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.membership.membership import Membership
 from node.problems import build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions
 from node.security.roster import BadRoster
 from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.tenant_grants import DEFAULT
 
 T = TypeVar("T")
 
@@ -128,7 +129,10 @@ class MeshSettings:
         return problems
 
     def plan_rollback(self, number: int) -> dict[str, Any]:
-        """Return the changes that restore the permanent values of a revision. Raises Refused 404."""
+        """Return the changes that restore the permanent values of a revision. Raises Refused 404.
+
+        They delete no tenant, and bring back nothing of a tenant that was deleted since.
+        """
         self.refresh()
         oldest = self.applied[-MAX_HISTORY].number if len(self.applied) > MAX_HISTORY else 0
         if not oldest <= number <= self.revision:
@@ -138,11 +142,27 @@ class MeshSettings:
         then = find_effective_revisions(
             (candidate for candidate in self.applied if candidate.number <= number and not candidate.until_ms), 0
         )
-        return {
+        changes = {
             key: msgspec.json.decode(then[key].edits[key].value) if key in then else None
             for key, revision in self.current.items()
             if revision is not then.get(key)
         }
+        deleted = [key.removeprefix(TENANT_EPOCHS.prefix) for key in changes if TENANT_EPOCHS.matches_key(key)]
+        return {key: value for key, value in changes.items() if self._may_restore(key, value, deleted)}
+
+    def _may_restore(self, key: str, value: Any, deleted: Sequence[str]) -> bool:
+        """Check whether a rollback may set a key to this JSON value. `deleted`: the tenants deleted since."""
+        setting = self.find_setting(key)
+        if setting is None:
+            return True
+        name = key.removeprefix(setting.prefix)
+        is_tenant = setting is TENANTS and name != DEFAULT
+        if setting is TENANT_EPOCHS or (is_tenant and (value is None or name in deleted)):
+            return False
+        if value is None or setting.drop_tenant is None:
+            return True
+        parsed = setting.parse_value(key, value, SpecProblems())
+        return parsed is None or all(setting.drop_tenant(name, parsed, tenant) == parsed for tenant in deleted)
 
     def plan_update(
         self,

@@ -178,7 +178,7 @@ class SettingService(Service):
     async def roll_back_settings(self, body: RollbackBody, change: Change) -> Reply[SettingRevision]:
         """Go back to the values of an earlier revision.
 
-        A rollback is a new revision. It does not restore temporary changes.
+        A rollback is a new revision. It does not restore temporary changes, and neither deletes nor restores a tenant.
         """
         return await self._apply_change(change, self._settings.plan_rollback(body.revision))
 
@@ -244,7 +244,7 @@ def _refuse_tenant_deletion(revision: Revision) -> None:
         name, pointer = key.partition(".")[2], f"/{escape_pointer(key)}"
         is_temporary = revision.until_ms and edit.before == UNSET
         if TENANT_EPOCHS.matches_key(key):
-            remedy = "leave it out; in place of a rollback, set the other keys with `collect config set`"
+            remedy = "leave it out"
             problems.add(pointer, f"records that the tenant {name} was deleted, which cannot be changed", remedy=remedy)
         elif TENANTS.matches_key(key) and name != DEFAULT and (edit.value == UNSET or is_temporary):
             remedy = f"use `collect tenant delete {name}`, which also removes what it owns"

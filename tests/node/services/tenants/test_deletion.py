@@ -130,8 +130,10 @@ async def test_a_new_tenant_inherits_nothing(tmp_path: Path) -> None:
             revision = node.app.host.settings.revision
             await delete_tenant(node, owner)
             token = await create_tenant(owner, "acme")
+            for target in (0, revision):
+                await owner.request("POST", "/v1/config/rollback", dict, body=encode({"revision": target}))
             with pytest.raises(ProblemError, match="was deleted, which cannot be changed"):
-                await owner.request("POST", "/v1/config/rollback", dict, body=encode({"revision": revision}))
+                await owner.change_settings({"deleted_tenants.acme": None})
         assert await find_leaks(node, token) == set()
         async with AsyncClient([node.url], token) as current, AsyncClient([node.url], former) as revoked:
             assert (await current.get_tenant("acme")).used["records_per_day"] == 0
