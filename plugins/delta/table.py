@@ -22,7 +22,15 @@ from plugins.delta.confinement import LOG_FOLDER, LogGuard
 from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, list_required_parts, read_parquet
+from plugins.lakes.table import (
+    DataFile,
+    LakeTable,
+    Snapshot,
+    TableCommit,
+    list_required_parts,
+    read_parquet,
+    read_parquet_schema,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -43,6 +51,8 @@ _KNOWN_FEATURES = {
 }
 """The writer features that need nothing from a commit of whole files, or for whose use `_find_obstacle` looks."""
 _PHYSICAL_NAME = "delta.columnMapping.physicalName"
+_FIELD_ID = "delta.columnMapping.id"
+_MAPPING_MODE = "delta.columnMapping.mode"
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
@@ -199,7 +209,7 @@ class DeltaLakeTable(LakeTable[Any]):
         from collect_node.plugin.values import convert_value
 
         log: _Log = snapshot.handle
-        names = {log.fields[at]["metadata"].get(_PHYSICAL_NAME, at): at for at in log.fields}
+        names = self._match_columns(log, file.name)
         constants = {_name_partition_column(at) if at not in log.fields else at: v for at, v in file.partition.items()}
         wanted = [stored for stored, at in names.items() if (columns is None or at in columns) and at not in constants]
         if nested := next((at for at in wanted if _PHYSICAL_NAME in str(log.fields[names[at]]["type"])), ""):
@@ -218,6 +228,28 @@ class DeltaLakeTable(LakeTable[Any]):
             start += len(stored)
             yield rows
 
+    def _match_columns(self, log: _Log, name: str) -> dict[str, str]:
+        """Return the column of the table for each column of a data file that has one.
+
+        The mode `id` of column mapping matches them by field id. The other modes match by name, and ignore its case.
+        """
+        mode = _get_settings(log).get(_MAPPING_MODE, "none")
+        stored = read_parquet_schema(self.store, name)
+        if mode == "id":
+            ids = {field.name: (field.metadata or {}).get(b"PARQUET:field_id") for field in stored}
+            if not any(ids.values()):
+                reason = f"the table maps its columns by id, but its file {name} has no field ids"
+                raise Permanent(f"{self.options.path}: {reason}; rewrite it with the engine that made it", code="table")
+            by_id = {str(field["metadata"].get(_FIELD_ID)).encode(): column for column, field in log.fields.items()}
+            return {stored_name: by_id[field_id] for stored_name, field_id in ids.items() if field_id in by_id}
+        folded = {stored_name.lower(): stored_name for stored_name in stored.names}
+        matches = {}
+        for column, field in log.fields.items():
+            physical = field["metadata"].get(_PHYSICAL_NAME, column) if mode == "name" else column
+            if stored_name := physical if physical in stored.names else folded.get(physical.lower()):
+                matches[stored_name] = column
+        return matches
+
     def _read_mask(self, log: _Log, name: str) -> "pa.Array":
         """Return for each row of a file whether it is still part of the table."""
         import pyarrow as pa
@@ -226,8 +258,8 @@ class DeltaLakeTable(LakeTable[Any]):
             with self._translate_errors():
                 vectors = pa.table(log.table.deletion_vectors())
             pairs = zip(vectors["filepath"].to_pylist(), vectors["selection_vector"], strict=True)
-            log.masks = {unquote(path).rpartition("/")[2]: vector.values for path, vector in pairs}
-        return log.masks[name.rpartition("/")[2]]
+            log.masks = {self._locate_file(path): vector.values for path, vector in pairs}
+        return log.masks[name]
 
     def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
         now, log = int(self.context.clock() * 1000), base.handle if base else None
@@ -322,7 +354,7 @@ def _find_obstacle(log: _Log) -> str:
     protocol, settings = log.table.protocol(), _get_settings(log)
     if unknown := sorted({*(protocol.writer_features or ())} - _KNOWN_FEATURES):
         return f"it has the feature {unknown[0]}"
-    if settings.get("delta.columnMapping.mode", "none") != "none":
+    if settings.get(_MAPPING_MODE, "none") != "none":
         return "it uses column mapping"
     if any(name.startswith("delta.constraints.") for name in settings):
         return "it has constraints"

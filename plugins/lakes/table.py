@@ -5,6 +5,7 @@ only commits them. Rows are changed by replacing whole files (copy on write). Fi
 later. All methods but `open` run in threads.
 """
 
+import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Self, TypeVar
@@ -29,6 +30,7 @@ from plugins.files.writing.partitions import check_partition
 
 if TYPE_CHECKING:
     import pyarrow as pa
+    import pyarrow.parquet as pq
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
 PartPath = tuple[Any, ...]
@@ -312,15 +314,31 @@ def list_required_parts(stored: Any, path: PartPath = ()) -> Iterator[PartPath]:
         yield from list_required_parts(inner, path + steps)
 
 
+@contextlib.contextmanager
+def _open_parquet(store: FileStore, name: str) -> Iterator["pq.ParquetFile"]:
+    import pyarrow as pa
+
+    from plugins.files.formats.parquet_tables import open_part
+
+    try:
+        with store.open_file(name) as stream, open_part(stream) as file:
+            yield file
+    except pa.ArrowException as error:
+        raise Permanent(f"the data file {name} is damaged ({error}); restore it", code="damaged") from None
+
+
+def read_parquet_schema(store: FileStore, name: str) -> "pa.Schema":
+    """Return the columns of a data file, with their field ids in the metadata `PARQUET:field_id`."""
+    with _open_parquet(store, name) as file:
+        return file.schema_arrow
+
+
 def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = None) -> Iterator["pa.Table"]:
     """Yield the rows of a file, with those of the columns that it has."""
     import pyarrow as pa
 
-    from plugins.files.formats.parquet_tables import open_part, read_batches
+    from plugins.files.formats.parquet_tables import read_batches
 
-    try:
-        with store.open_file(name) as stream, open_part(stream) as file:
-            present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
-            yield from map(pa.table, read_batches(file, present))
-    except pa.ArrowException as error:
-        raise Permanent(f"the data file {name} is damaged ({error}); restore it", code="damaged") from None
+    with _open_parquet(store, name) as file:
+        present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
+        yield from map(pa.table, read_batches(file, present))

@@ -3,12 +3,17 @@
 import datetime as dt
 import json
 import shutil
+import struct
+import uuid
+import zlib
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
@@ -110,6 +115,100 @@ async def test_deletion_vectors_and_column_mapping_are_read(lake: Lake) -> None:
     assert await read_table(lake) == [{"id": at} for at in range(40) if at not in (3, 4, 7, 11, 18, 29)]
     with pytest.raises(Permanent, match="column mapping"):
         await lake.load([{"id": 50}])
+
+
+def write_table_by_hand(
+    folder: Path, files: dict[str, tuple[pa.Table, dict[str, Any]]], fields: list[dict[str, Any]], mode: str = "none"
+) -> None:
+    """`files`: the rows of each file, and further keys of its action. The last of `fields` is the partition column."""
+    features = ["deletionVectors"] + ["columnMapping"] * (mode != "none")
+    protocol = {"minReaderVersion": 3, "minWriterVersion": 7, "readerFeatures": features, "writerFeatures": features}
+    schema = {"type": "struct", "fields": [{"nullable": True, "metadata": {}, **field} for field in fields]}
+    metadata = {
+        "id": str(uuid.UUID(int=1)),
+        "format": {"provider": "parquet", "options": {}},
+        "schemaString": json.dumps(schema),
+        "partitionColumns": [fields[-1]["name"]],
+        "configuration": {"delta.columnMapping.mode": mode},
+    }
+    actions: list[dict[str, Any]] = [{"protocol": protocol}, {"metaData": metadata}]
+    for name, (rows, keys) in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        pq.write_table(rows, folder / name)
+        action = {"path": quote(name), "size": (folder / name).stat().st_size, "stats": f'{{"numRecords":{len(rows)}}}'}
+        actions.append({"add": {**action, "modificationTime": 1, "dataChange": True, **keys}})
+    (folder / "_delta_log").mkdir()
+    (folder / f"_delta_log/{0:020d}.json").write_text("".join(json.dumps(action) + "\n" for action in actions))
+
+
+def write_deletion_vector(folder: Path, row: int) -> dict[str, Any]:
+    """Write a vector that deletes one row, and return its descriptor."""
+    bitmap = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
+    folder.mkdir(exist_ok=True)
+    content = b"\1" + struct.pack(">I", len(bitmap)) + bitmap + struct.pack(">I", zlib.crc32(bitmap))
+    (folder / f"deletion_vector_{uuid.UUID(int=row)}.bin").write_bytes(content)
+    vector = {"storageType": "u", "pathOrInlineDv": f"{row:020d}", "offset": 1}
+    return {**vector, "sizeInBytes": len(bitmap), "cardinality": 1}
+
+
+def map_column(name: str, number: int, kind: str = "long") -> dict[str, Any]:
+    mapping = {"delta.columnMapping.id": number, "delta.columnMapping.physicalName": f"col-{number}"}
+    return {"name": name, "type": kind, "metadata": mapping}
+
+
+def build_rows(columns: dict[str, tuple[int, list[int]]]) -> pa.Table:
+    """`columns`: the field id and the values of each."""
+    fields = [pa.field(name, pa.int64(), metadata={"PARQUET:field_id": str(columns[name][0])}) for name in columns]
+    return pa.table([values for _, values in columns.values()], schema=pa.schema(fields))
+
+
+@pytest.mark.parametrize(
+    "server", ["folder", *(pytest.param(name, marks=pytest.mark.slow) for name in ("s3", "azurite"))]
+)
+async def test_files_with_one_name_keep_their_own_deletion_vectors(
+    lake: Lake, request: pytest.FixtureRequest, server: str
+) -> None:
+    folder = lake.root / "t"
+    files = {}
+    for row, name in enumerate(["p=a/0.parquet", "p=b c/0.parquet", "x/p=a/0.parquet", "0.parquet"]):
+        keys = {"partitionValues": {"p": name}, "deletionVector": write_deletion_vector(folder, row)}
+        files[name] = pa.table({"id": range(4 * row, 4 * row + 4)}), keys
+    write_table_by_hand(folder, files, [{"name": "id", "type": "long"}, {"name": "p", "type": "string"}])
+    expected = sorted(pa.table(DeltaTable(folder).scan().read_all()).to_pylist(), key=lambda row: row["id"])
+    assert len(expected) == 12
+    options = {}
+    if server != "folder":
+        place = (Files if server == "s3" else Container)(request.getfixturevalue(server))
+        for path in filter(Path.is_file, folder.rglob("*")):
+            place.put(f"a table/{path.relative_to(folder)}", path.read_bytes())
+        options = {"path": f"{place.base}/a table", **msgspec.to_builtins(place.options)}
+    assert await read_table(lake, **options) == expected
+
+
+async def test_columns_that_are_mapped_by_id_are_found_under_any_name(lake: Lake) -> None:
+    partition = {"partitionValues": {"col-3": "a"}}
+    files = {
+        "renamed.parquet": (build_rows({"id": (1, [1]), "old": (2, [10])}), partition),
+        "swapped.parquet": (build_rows({"col-2": (1, [2]), "col-1": (2, [20])}), partition),
+        "dropped.parquet": (build_rows({"col-1": (1, [3]), "col-2": (9, [30])}), partition),
+    }
+    fields = [map_column("id", 1), map_column("stock", 2), map_column("p", 3, "string")]
+    write_table_by_hand(lake.root / "t", files, fields, "id")
+    expected = [{"id": 1, "stock": 10, "p": "a"}, {"id": 2, "stock": 20, "p": "a"}, {"id": 3, "stock": None, "p": "a"}]
+    assert await read_table(lake) == expected
+    pq.write_table(pa.table({"col-1": [1], "col-2": [10]}), lake.root / "t/renamed.parquet")
+    error = await check_failure(DeltaSource, DeltaSourceOptions(path="t"), roots=FolderRoots(lake.root))
+    assert "renamed.parquet has no field ids" in str(error)
+
+
+@pytest.mark.parametrize(("mode", "stored"), [("none", ["ID", "p"]), ("name", ["COL-1", "col-2"])])
+async def test_a_column_is_found_in_another_case(lake: Lake, mode: str, stored: list[str]) -> None:
+    fields = [{"name": "id", "type": "long"}, {"name": "p", "type": "string"}]
+    if mode == "name":
+        fields = [map_column("id", 1), map_column("p", 2, "string")]
+    files = {"a.parquet": (pa.table({stored[0]: [1]}), {"partitionValues": {stored[1]: "a"}})}
+    write_table_by_hand(lake.root / "t", files, fields, mode)
+    assert await read_table(lake) == [{"id": 1, "p": "a"}]
 
 
 async def test_statistics_never_hide_a_row(lake: Lake) -> None:
