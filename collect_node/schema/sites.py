@@ -38,6 +38,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `task`, `name`, `created_ms`: the id, the name and the submit time of the task in the main mesh.
     - `spec`: its canonical form, without the parts that concern the main mesh, such as `sink` and `placement`.
     - `generation`: rises when the site must start over, after an edit or `collect run --full-refresh`.
+    - `refreshes`: counts only the latter. It allows the site to discard undelivered records that the sink refuses.
     - `stream_refreshes`: for each name or pattern of streams, a number that rises when they must start over.
     - `runs`, `retries`, `replays`, `accepts`: numbers that rise with each `collect run`, `collect task retry`, replay
       of dead letters and `collect run --accept-sink`. A site acts once on a number that it has not seen.
@@ -50,6 +51,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sink: SinkTraits
     paused: bool = False
     generation: int = 0
+    refreshes: int = 0
     stream_refreshes: dict[str, int] = {}
     runs: int = 0
     retries: int = 0
@@ -165,7 +167,8 @@ class SyncAnswer(msgspec.Struct, kw_only=True):
     - `urls`: the addresses to dial from now on. If the list is empty, the site keeps its own.
     - `interval`: the seconds until the next request.
     - `ended`: for the `tasks` of the request that are known to be over, "deleted" or "unmatched". A site removes only
-      these. It pauses any other task that is missing from `assignments`, and keeps its buffer and replication slot.
+      these, once their buffer is empty. It pauses any other task that is missing from `assignments`, and keeps its
+      buffer and replication slot.
     - `at`: the time by the clock of the main mesh, in seconds since the epoch.
     """
 

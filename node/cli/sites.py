@@ -154,8 +154,8 @@ def show_site(name: Name, /, *, output: Output = "table", endpoint: Endpoint = D
     print(format_pairs({"site": site.name, "state": site.state} | row | more, colour=should_use_colour()))
     rows = [{"task": task.name, **_build_task_cells(task)} for task in site.tasks]
     print(f"\n{format_table(rows, colour=should_use_colour()) if rows else _describe_assignments(site)}")
-    if site.problems:
-        print("", *(sanitize_text(problem.text) for problem in site.problems), sep="\n")
+    if texts := [problem.text for problem in site.problems] or site.warnings:  # a revoked site has no problems
+        print("", *map(sanitize_text, texts), sep="\n")
 
 
 def label_site(

@@ -35,6 +35,7 @@ from node.remote.pacing import Pacer
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key
 from node.remote.spool import Spool
 from node.remote.streams import FrameReader, SessionEnd
+from node.spec.effective import decode_spec
 from plugins.encoding.batches import decode_site_batch
 from plugins.masking import mask_text
 from plugins.registry import format_plugin_error
@@ -93,7 +94,9 @@ class DeliveryReceiver:
         assert plugins.process_host.ask is not None
         reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
         self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
-        self._task_plugins, self._rules = plugins, SiteRules(plugins.spec, plugins.registry)
+        self._task_plugins = plugins
+        earlier_specs = [decode_spec(text.encode()) for text in plugins.job.notes.get("earlier_specs", ())]
+        self._rules = SiteRules(plugins.spec, plugins.registry, earlier_specs)
         self._run: _ReceivedRun | None = None
         self._pacer = Pacer(plugins.job.site)
 

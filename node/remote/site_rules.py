@@ -83,10 +83,15 @@ def _build_refusal(reason: str) -> Permanent:
 
 
 class SiteRules:
-    """Checks the runs and the batches of a site against the main mesh's own copy of the task. Raises Permanent."""
+    """Checks the runs and the batches of a site against the main mesh's own copy of the task. Raises Permanent.
 
-    def __init__(self, spec: TaskSpec, registry: PluginRegistry) -> None:
-        self._spec, self._registry = spec, registry
+    `earlier_specs`: the site may also deliver the streams of these, which it has buffered before an edit removed them.
+    """
+
+    def __init__(self, spec: TaskSpec, registry: PluginRegistry, earlier_specs: Sequence[TaskSpec] = ()) -> None:
+        self._spec = spec
+        self._registry = registry
+        self._earlier_specs = [other for other in earlier_specs if other.source["plugin"] == spec.source["plugin"]]
         self._source = registry.get_source(spec.source["plugin"])
         self._label = streams.get_stream_label(spec.source, self._source)
 
@@ -133,11 +138,14 @@ class SiteRules:
     def _check_stream(self, name: str) -> None:
         if "{" in name and streams.has_placeholder(self._spec.sink[0]):  # the sink would fill in what it encloses
             raise _build_refusal(f"a brace in the name of the stream {name!r}")
-        wanted, excluded = streams.list_stream_filters(self._spec.source, self._source)
+        if not any(self._selects_stream(spec, name) for spec in (self._spec, *self._earlier_specs)):
+            raise _build_refusal(f"the stream {name!r}; to deliver its records, add it to the task again")
+
+    def _selects_stream(self, spec: TaskSpec, name: str) -> bool:
+        wanted, excluded = streams.list_stream_filters(spec.source, self._source)
         is_wanted = not (wanted and name) or any(streams.matches_stream(pattern, name) for pattern in wanted)
         is_excluded = any(streams.matches_stream(pattern, name) for pattern in excluded)
-        if not is_wanted or is_excluded or streams.merge_stream_rules(self._spec, name).skip:
-            raise _build_refusal(f"the stream {name!r}")
+        return is_wanted and not is_excluded and not streams.merge_stream_rules(spec, name).skip
 
     def _check_fields(self, stream: str, names: set[str]) -> None:
         """Apply each `schema` transform that lists its fields again: the site may have left it out."""

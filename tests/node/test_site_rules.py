@@ -46,3 +46,17 @@ def test_a_site_splits_sparse_records_until_the_receiver_takes_them() -> None:
     parts = [decode_site_batch(encoded, 1)[0] for encoded, _ in _encode_parts(Batch("", records, 0, 1))]
     assert len(parts) > 1
     assert [record for part in parts for record in part.records] == records
+
+
+@pytest.mark.parametrize("removal", [{"tables": ["sales"]}, {"exclude": ["stock"]}])
+def test_a_table_that_an_edit_has_removed_is_still_delivered(removal: dict[str, Any]) -> None:
+    source = {"plugin": "postgresql-changes", "tables": ["sales", "stock"]}
+    sink = [{"plugin": "sql", "table": "{stream}"}]
+    before = msgspec.convert({"source": source, "sink": sink}, TaskSpec)
+    after = msgspec.convert({"source": source | removal, "sink": sink}, TaskSpec)
+    rules = SiteRules(after, REGISTRY, [before])
+    rules.check_batch(SiteRun(), Batch("stock", [{"id": 1}], 0, 1))
+    with pytest.raises(Permanent, match="payroll"):
+        rules.check_batch(SiteRun(), Batch("payroll", [{"id": 1}], 0, 1))
+    with pytest.raises(Permanent, match="add it to the task again"):
+        SiteRules(after, REGISTRY).check_batch(SiteRun(), Batch("stock", [{"id": 1}], 0, 1))

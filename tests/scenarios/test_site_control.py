@@ -167,6 +167,26 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
         await client.relabel_site("oslo", {"kind": "closed"})
         await wait_until(has_no_task, "the site removes the task")
 
+        await client.relabel_site("oslo", {"kind": "shop"})
+        await mesh.wait_for_report("oslo", "orders", lambda seen: seen.last_run)
+        site.cut_link()
+        await queue.rpush(tmp_path.name, '{"id": 2}', '{"id": 3}')
+
+        async def has_taken_both() -> bool:
+            async with site.open_client() as owner:
+                (task,) = [task async for task in owner.iter_tasks(tenant="upstream")]
+                return bool(await owner.list_runs(task.id)) and not await queue.keys(f"{tmp_path.name}*")
+
+        await wait_until(has_taken_both, "the messages are in the buffer")
+        await client.delete_task("orders")
+        await client.get_site("oslo")  # the node that answers knows of the deletion
+        site.restore_link()
+        kept = "orders was deleted, but the site keeps 2 undelivered records"
+        await mesh.wait_for_site("oslo", lambda seen: kept in str(seen.problems))
+        async with site.open_client() as owner:
+            await owner.delete_task((await anext(owner.iter_tasks(tenant="upstream"))).id)
+        await mesh.wait_for_site("oslo", lambda seen: not seen.problems and not seen.buffer_bytes)
+
 
 async def test_hostile_queries_change_nothing_and_report_no_values(
     tmp_path: Path, postgresql: str, mariadb: str

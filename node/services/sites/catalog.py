@@ -33,12 +33,15 @@ from node.service import ServiceHost
 from node.services.sites.records import SiteRecord, TaskNotice, TaskNotices
 from sharding.ids import TaskId, parse_task_id
 from state import merge
-from state.commands import CommandSites, Delete, Pause, Resume
+from state.commands import CommandSites, Delete, Pause, ReplaceSpec, Resume
 
 FETCH_TIMEOUT = 2.0
 """Seconds that a replica has to answer."""
 SETTLE_TIME = 120.0
 """Seconds, with all members alive, after which an older state counts as the truth, as after a restore of a backup."""
+EARLIER_SPEC_MS = 30 * 86_400_000
+"""Milliseconds after an edit for which sites may still deliver the tables that it has removed."""
+MAX_EARLIER_SPECS = 20
 _LOST = -1
 """The revision in the notice of a task that is gone, although no steward has seen its deletion."""
 _MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_partition"})
@@ -48,7 +51,8 @@ _MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_
 class TaskCopy(msgspec.Struct, kw_only=True):
     """A task with `sites`. `spec`: in its canonical form. `history`: the commands for its sites, oldest first.
 
-    `roots`, `origin`: see `TaskRequirements`.
+    `roots`, `origin`: see `TaskRequirements`. `earlier_specs`: those that edits have replaced, each with the time of
+    the edit in milliseconds since the epoch.
     """
 
     revision: int
@@ -60,6 +64,7 @@ class TaskCopy(msgspec.Struct, kw_only=True):
     history: list[CommandSites]
     roots: dict[str, str] = {}
     origin: str = ""
+    earlier_specs: list[tuple[int, bytes]] = []
 
 
 class ReadSiteTask(Call[TaskCopy], name="site-task"):
@@ -90,6 +95,11 @@ class SiteTaskEntry:
     def is_assigned_to(self, site: SiteRecord) -> bool:
         return self.spec.tenant == site.tenant and site.matches(self.spec.sites or {})
 
+    def list_earlier_specs(self) -> list[str]:
+        """List the specs, as JSON, under which a site may have collected what it has not delivered yet."""
+        oldest_ms = read_wall_ms() - EARLIER_SPEC_MS
+        return [spec.decode() for replaced_ms, spec in self._copy.earlier_specs if replaced_ms > oldest_ms]
+
     def _list_commands(self, site: str) -> list[CommandSites]:
         return [self._copy.history[index] for index in sorted([*self._by_site[""], *self._by_site.get(site, ())])]
 
@@ -110,12 +120,24 @@ class SiteTaskEntry:
             sink=self.sink,
             paused=self.is_paused_at(site),
             generation=self._copy.generation + counts["refresh"],
+            refreshes=counts["refresh"],
             stream_refreshes=dict(Counter(stream for command in commands for stream in command.streams)),
             runs=counts["run"],
             retries=counts["retry"],
             replays=counts["replay"],
             accepts=counts["accept"],
         )
+
+
+def _list_replaced_specs(reader: TaskReader) -> list[tuple[int, bytes]]:
+    """List the latest specs that a task no longer has, each with the time at which it was replaced."""
+    current = reader.raw_spec
+    replaced = []
+    for fact in sorted(reader.facts.commands, key=lambda fact: (fact.revision, fact.at_ms)):
+        if fact.kind == ReplaceSpec.kind and (spec := fact.arguments.get("spec", current)) != current:
+            replaced.append((fact.at_ms, current))
+            current = spec
+    return replaced[-MAX_EARLIER_SPECS:]
 
 
 class _Summary(NamedTuple):
@@ -257,6 +279,7 @@ class TaskCatalog:
             history=history,
             roots=reader.group.roots,
             origin=reader.group.origin,
+            earlier_specs=_list_replaced_specs(reader),
         )
 
     @handles

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Collection, Iterator
 
+from collect_node.plurals import format_count
 from collect_node.schema.sites import Site, SiteState, SiteTask, TaskReport
 from collect_node.site_status import choose_status
 from node.core.task_view import format_timestamp
@@ -61,7 +62,7 @@ class SiteViews:
             buffer_bytes=report.buffer_bytes,
             buffer_limit=report.buffer_limit,
             buffer_full=report.buffer_full_at is not None and report.at - report.buffer_full_at < FULL_WINDOW,
-            warnings=[] if site.revoked else list(_list_warnings(site, seen, now)),
+            warnings=list(_list_warnings(site, seen, now)),
             tasks=tasks,
         )
         described.problems = find_problems(described, reports)
@@ -79,6 +80,11 @@ def _format_time(seconds: float) -> str:
 
 
 def _list_warnings(site: SiteRecord, seen: Sighting, now: float) -> Iterator[str]:
+    if site.revoked:
+        if records := sum(task.backlog.records for task in seen.report.tasks):
+            remedy = f"to deliver them, admit it again with `collect sites add {site.name}`"
+            yield f"it keeps {format_count(records, 'undelivered record')}, as of its last report; {remedy}"
+        return
     yield from seen.report.warnings
     if not site.credential and site.expires <= now:
         yield f"its token has expired; `collect sites add {site.name}` gives a new one"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from structlog import get_logger
 
-from collect_node.plugin import Source
+from collect_node.plurals import format_count
 from collect_node.schema.sites import (
     ENROLL_PATH,
     MAX_PREVIOUS_INSTANCES,
@@ -68,10 +68,14 @@ _UNKNOWN = (
     "the main mesh does not know the task {name}, perhaps because it was restored from a backup. The site has paused "
     "the task, and keeps its buffer and replication slot. To continue, restore the task with `collect backup restore`"
 )
-_UNMATCHED = (
-    "the labels of the site no longer match the task {name}, but its buffer has messages that cannot be read again. "
-    "To deliver them, set the earlier labels"
-)
+_ENDED = {
+    "unmatched": "the labels of the site no longer match the task {name}, but the site keeps {kept}. To deliver them, "
+    "set the earlier labels",
+    "deleted": "the task {name} was deleted, but the site keeps {kept}. To deliver them, restore the task with "
+    "`collect backup restore`",
+}
+_STOPPING = "stopping"
+"""The reason to keep a task whose run may still commit. It raises no warning."""
 _HALTS = ("site-revoked", "site-fenced", "site-unknown")
 
 
@@ -326,15 +330,21 @@ class UpstreamAgent:
     def _explain_orphan(self, assignment: Assignment, ending: str | None) -> str:
         """Say why the site keeps a task that the main mesh does not list; "" if it can be removed."""
         local, name = self._state.tasks.get(assignment.task), derive_local_name(assignment)
-        if local is None or ending == "deleted":
+        if local is None:
             return ""
-        if ending is not None:
-            source = self._host.registry.find_source(local.applied.spec["source"]["plugin"]) or Source
-            reports = (report for report in self._report.tasks if report.task == assignment.task)
-            if source.replayable or any(at.state == "paused" and not at.backlog.records for at in reports):
-                return ""
-        discard = f"To discard it instead, run `collect task delete {name} --tenant upstream` at the site"
-        return f"{(_UNMATCHED if ending else _UNKNOWN).format(name=name)}. {discard}"
+        discard = f"To discard the task instead, run `collect task delete {name} --tenant upstream` at the site"
+        if ending not in _ENDED:
+            return f"{_UNKNOWN.format(name=name)}. {discard}"
+        task = self._tasks.tasks.get(local.id)
+        records = self.forwarder.count_undelivered(assignment.task)
+        if records or (task and task.dead_letters):
+            counts = {"undelivered record": records, "dead letter": task and task.dead_letters}
+            kept = " and ".join(format_count(count, noun) for noun, count in counts.items() if count)
+            has_slot = task and task.changes and task.changes.slot
+            risk = ". Until then, its replication slot makes the log of the source grow" if has_slot else ""
+            return f"{_ENDED[ending].format(name=name, kept=kept)}. {discard}{risk}"
+        is_stopped = task is not None and local.paused and task.state not in ("pending", "scheduled", "running")
+        return "" if is_stopped and records is not None and assignment.task in self._state.orphans else _STOPPING
 
     # ---- what the site's owner sees
 
@@ -348,7 +358,7 @@ class UpstreamAgent:
         if any((at.backlog.current_at or 0) > time.time() + MAX_CLOCK_ERROR for at in self._report.tasks):
             effect = "so a schedule waits until its last run is in the past; until then, use `collect run`"
             yield f"the clock of the site was set back, {effect}"
-        yield from self._state.orphans.values()
+        yield from (reason for reason in self._state.orphans.values() if reason != _STOPPING)
         yield from self._tasks.leftovers.values()
 
     def list_warnings(self) -> Iterator[str]:

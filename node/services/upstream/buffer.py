@@ -52,7 +52,7 @@ _TABLES = """
 class Entry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A commit, or the publication of a run. `local_run`: its id at the site. `at`: seconds since the epoch.
 
-    `size`: its bytes on the disk. See `BufferCommit`, `Begin` and `Commit` for the other fields.
+    `size`: its bytes on the disk. `refreshes`: see `Log`. See `BufferCommit`, `Begin` and `Commit` for the others.
     """
 
     id: str
@@ -67,6 +67,7 @@ class Entry(msgspec.Struct, kw_only=True, omit_defaults=True):
     starts_run: bool = False
     starts_generation: bool = False
     state: bytes = b""
+    refreshes: int = 0
 
 
 class ResumeState(msgspec.Struct):
@@ -93,6 +94,7 @@ class Log(msgspec.Struct, kw_only=True):
     `run`, `replay`: the newest run, and replay of dead letters. `has_begun`, `has_published`: this generation
     has had an entry, or a publication. `stale_generation`: jobs of this generation must wait, because the task is
     about to start over. `is_adopting`: until one is published, each new run takes over from `run`.
+    `refreshes`: the full refreshes that the user had asked for when this generation began.
 
     Delivery. `head`, `sequence`, `published`, `delivered`: the id and the number of the last commit that the sink has
     confirmed, the last run that it has published, and the run of that commit. `sink_generation`: the newest that it has
@@ -112,6 +114,7 @@ class Log(msgspec.Struct, kw_only=True):
     stale_generation: int | None = None
     is_adopting: bool = False
     collected_at: float | None = None
+    refreshes: int = 0
 
     head: str = ""
     sequence: int = 0
@@ -179,7 +182,7 @@ class Buffer:
 
     # ---- collection
 
-    def open_shard(self, call: OpenBuffer, definition: Definition, *, accepts: int) -> ShardState:
+    def open_shard(self, call: OpenBuffer, definition: Definition, *, accepts: int, refreshes: int) -> ShardState:
         """Begin the generation and the run of a shard if they are new, and return its checkpoint."""
         shard, key = call.shard, (call.shard.task, call.shard.stream)
         self.abort_commit(shard)
@@ -194,6 +197,7 @@ class Buffer:
             log.local_created_ms = call.created_ms or log.local_created_ms
             if shard.generation not in (log.stale_generation, log.local_generation):
                 self._begin_generation(key, log, shard.generation, definition)
+                log.refreshes = refreshes
             if shard.generation != log.stale_generation and not self._find_run(log, shard):
                 run = replace(msgspec.msgpack.decode(call.run, type=SiteRun), generation=log.generation)
                 self._begin_run(key, log, LocalRun(shard.run, run), is_replay=call.is_replay)
@@ -321,6 +325,7 @@ class Buffer:
 
     def _add_entry(self, key: LogKey, log: Log, entry: Entry) -> None:
         entry.size += len(entry.state) + _ENTRY_BYTES
+        entry.refreshes = log.refreshes
         self._db.execute("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?)", (*key, entry.id, self._encode(entry)))
         log.entries, log.records, log.size = log.entries + 1, log.records + entry.records, log.size + entry.size
 

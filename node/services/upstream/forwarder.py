@@ -1,7 +1,8 @@
 """Takes the commits of assigned tasks into the buffer, and delivers each of its logs in order.
 
 A log that cannot be delivered holds up no other. Its entries are deleted only when the sink has them, when the source
-will be read again in their place, or when the main mesh no longer has the task for this site.
+will be read again in their place, or when a user has discarded them. A task that is no longer assigned stays among the
+assignments, paused, for as long as it has undelivered records; see `UpstreamAgent._explain_orphan`.
 """
 
 import asyncio
@@ -125,6 +126,12 @@ class Forwarder:
             by_task.setdefault(key[0], []).append((key[1], log, delivery.failure if delivery else None))
         return {task: _sum_logs(logs) for task, logs in by_task.items()}
 
+    def count_undelivered(self, task: str) -> int | None:
+        """Count the records of a task in the buffer. None: the buffer is not open."""
+        if self._buffer is None:
+            return None
+        return sum(log.records for key, log in [*self._buffer.logs.items()] if key[0] == task)
+
     async def run(self, limit_bytes: int) -> None:
         """Open the buffer, and deliver it until cancelled."""
         self._limit, loop = limit_bytes, asyncio.get_running_loop()
@@ -172,11 +179,21 @@ class Forwarder:
         discarded = 0
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
             discarded = buffer.logs[key].records
+            if discarded and not assignment.refreshes:
+                command = f"{_format_run_command((assignment, ''))} --full-refresh"
+                cause = f"the task was created again, and the site has {discarded:,} undelivered records from before"
+                raise build_refusal(503, "buffer", f"{cause}; it waits for them. To discard them, run `{command}`")
             await self._remove_log(buffer, key)
-        refreshes = sum(count for name, count in assignment.stream_refreshes.items() if matches_stream(name, key[1]))
+        refreshes = _count_stream_refreshes(assignment, key[1])
         definition, before = (assignment.created_ms, *shard.definition, refreshes), buffer.logs.get(key)
         try:
-            state = await self._call_buffer(buffer.open_shard, call, definition, accepts=assignment.accepts)
+            state = await self._call_buffer(
+                buffer.open_shard,
+                call,
+                definition,
+                accepts=assignment.accepts,
+                refreshes=assignment.refreshes + refreshes,
+            )
             if discarded:
                 notice = f"the task was created again, so the site has discarded {discarded:,} undelivered records"
                 await self._call_buffer(buffer.update_log, key, notice=notice, notice_at=time.time())
@@ -375,6 +392,11 @@ class Forwarder:
         key, log = delivery.key, buffer.logs[delivery.key]
         oldest, replayable = await self._call_buffer(buffer.list_entries, key, 1), self._is_replayable(key[0])
         if oldest and oldest[0].run.generation < log.generation and (replayable or failure.code == "forbidden"):
+            if replayable and not await self._may_discard_old_generations(buffer, key):
+                if failure.code.startswith("sink-") and self._has_accepted_sink(key[0], log):
+                    await self._accept_sink(buffer, key)
+                    return True
+                raise _add_refresh_remedy(failure, self._assignments.get(key[0]))
             if not (replayable or self._has_accepted_sink(key[0], log)):
                 raise _add_discard_remedy(failure, self._assignments.get(key[0]))
             await self._call_buffer(buffer.drop_old_generations, key, recovery.DISCARDED)
@@ -396,10 +418,25 @@ class Forwarder:
             return True
         raise _add_remedy(failure, self._assignments.get(key[0]), key[1], replayable=replayable)
 
+    async def _may_discard_old_generations(self, buffer: Buffer, key: LogKey) -> bool:
+        """Check that the user has asked for a full refresh since, or that the next run would replace the records."""
+        if key[0] not in self._assignments:
+            return False
+        assignment = self._assignments[key[0]][0]
+        refreshes = assignment.refreshes + _count_stream_refreshes(assignment, key[1])
+        log = buffer.logs[key]
+        return all(
+            not entry.records
+            or entry.refreshes < refreshes
+            or (entry.run.task_mode == "full" and entry.run.mode == "replace")
+            for entry in await self._call_buffer(buffer.list_entries, key, log.entries)
+            if entry.run.generation < log.generation
+        )
+
     async def _remove_log(self, buffer: Buffer, key: LogKey) -> None:
         if (log := buffer.logs.get(key)) is not None:
             if log.records:
-                event = "the main mesh no longer has this task for the site, so its undelivered records are deleted"
+                event = "the undelivered records of a task are discarded"
                 logger.warning(event, task=key[0], stream=key[1], records=log.records)
             await self._call_buffer(buffer.remove_log, key)
             self._has_room.set()
@@ -420,6 +457,10 @@ def _describe_failure(error: Exception) -> DeliveryFailed:
     return DeliveryFailed(str(error), "link" if is_link else "delivery")
 
 
+def _count_stream_refreshes(assignment: Assignment, stream: str) -> int:
+    return sum(count for name, count in assignment.stream_refreshes.items() if matches_stream(name, stream))
+
+
 def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:
     return f"collect run {assigned[0].name if assigned else 'TASK'} --site SITE"
 
@@ -433,6 +474,15 @@ def _add_remedy(
     return DeliveryFailed(
         f"{failure}.{refresh * replayable}{accept}", failure.code, blocked=True, sealed=failure.sealed
     )
+
+
+def _add_refresh_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
+    command = _format_run_command(assigned)
+    text = f"{failure}. The site keeps the undelivered records that it has collected before the task was changed"
+    if failure.code.startswith("sink-"):
+        text += f". To deliver them all the same, run `{command} --accept-sink`"
+    text += f". To discard them and read the source again, run `{command} --full-refresh`"
+    return DeliveryFailed(text, failure.code, blocked=True, sealed=failure.sealed)
 
 
 def _add_discard_remedy(failure: DeliveryFailed, assigned: tuple[Assignment, str] | None) -> DeliveryFailed:
