@@ -40,6 +40,9 @@ _SCHEMA = build_schema(published="timestamp", updated="timestamp")
 class FeedOptions(PluginOptions, kw_only=True):
     url: Annotated[str, about("The feed.", "https://example.org/feed.xml")]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"Authorization": {"secret": "API_TOKEN"}})] = {}
+    params: Annotated[
+        dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "API_TOKEN"}})
+    ] = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
     stream: Annotated[str, about("A label for the records.", "news")] = ""
@@ -81,7 +84,7 @@ class FeedSource(Source[FeedOptions]):
         options = self.options
         request = HttpRequest(
             method="GET",
-            url=URL(options.url),
+            url=URL(options.url).extend_query(options.params),
             headers=options.headers,
             timeout=options.timeout,
             max_bytes=options.max_bytes,

@@ -88,10 +88,13 @@ def test_the_sink_decides_between_one_sheet_and_all(
     assert (source["plugin"], source.get("sheet")) == ("excel", sheet)
 
 
-def test_a_saved_task_has_no_credentials(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("path", ["items?api_key", "items.csv?X-Amz-Signature"])
+def test_a_saved_task_has_no_credentials(
+    path: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setattr("os.environ", {"HOME": str(Path.home()), "PGPASSWORD": "hidden-1"})
     monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
-    source, header = "https://127.0.0.1/items?api_key=hidden-2&size=5", "source.headers.Authorization=hidden-3"
+    source, header = f"https://127.0.0.1/{path}=hidden-2&size=5", "source.headers.Authorization=hidden-3"
     assert run_command(["copy", source, "postgresql://me@127.0.0.1/dwh", "--set", header, "--save", "t.toml"]) == 0
     advice = capsys.readouterr().err
     assert "hidden" not in Path("t.toml").read_text() + advice
