@@ -467,6 +467,7 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         client_id=lambda: chance.randbits(52),
         sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
         resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
+        captures_changes=lambda name: (source := registry.find_source(name)) is not None and source.captures_changes,
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.batches.take_intact_facts,
         founded=founded,

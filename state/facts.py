@@ -218,6 +218,9 @@ class RunFact(Fact, frozen=True, array_like=True):
     loaded: set once only the steps remain. A retry of the steps has the load of the run that it retries.
     upstream: if `after` has started the run: the name of each upstream task -> its last successful run.
     error_code: the code of the failure that `error` describes.
+    fingerprint: of the definition with which the run began; see `EffectiveSpec.compute_fingerprint`.
+    spec: that definition, while the run is open. The next steward continues with it, even if the task was edited.
+        Both are empty for the definition that was submitted.
     """
 
     token: Token
@@ -243,6 +246,8 @@ class RunFact(Fact, frozen=True, array_like=True):
     loaded: FinishedLoad | None = None
     upstream: dict[str, str] = {}
     error_code: str = ""
+    fingerprint: str = ""
+    spec: bytes = b""
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):

@@ -199,5 +199,7 @@ def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
             fact = msgspec.structs.replace(fact, name=name, specs=[rename_spec(raw) for raw in fact.specs])
         elif isinstance(fact, CommandFact) and fact.kind == "replace":
             fact.arguments["spec"] = rename_spec(fact.arguments["spec"])
+        elif isinstance(fact, model.RunFact) and fact.spec:
+            fact = msgspec.structs.replace(fact, spec=rename_spec(fact.spec), fingerprint="")
         facts.append(StoredFact(kept.key.replace(history.id.batch, batch, 1), model.encode_fact(fact)))
     return TaskGroupHistory(make_slot(history.id.region, digest_to_slot(digest)), batch, facts)

@@ -75,6 +75,7 @@ class Core:
         client_id: Callable[[], int],
         sharded: Callable[[str], bool],
         resumes: Callable[[str], bool] = lambda _: False,
+        captures_changes: Callable[[str], bool] = lambda _: False,
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
@@ -115,6 +116,7 @@ class Core:
             self.scheduler,
             sharded=sharded,
             resumes=resumes,
+            captures_changes=captures_changes,
             executor=self.executor,
             slot_leases=self.leases.slot_leases,
         )

@@ -28,10 +28,11 @@ from collect_node.schema.tasks import (
 )
 from gossip.identity import NodeId
 from node.core.change_view import describe_changes
+from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
 from node.core.scheduling.dependencies import list_awaited_tasks
-from node.core.scheduling.restarts import find_successor
+from node.core.scheduling.restarts import collect_fingerprints, find_successor
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
 from node.core.scheduling.shards import OPEN_STATES
@@ -367,8 +368,19 @@ class TaskReader:
             as_of=format_timestamp(self.wall_ms),
             legacy=self.live_task.is_legacy,
             changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),
-            warnings=[self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits],
+            warnings=self._list_conflict_warnings(run),
         )
+
+    def _list_conflict_warnings(self, run: Run | None) -> list[str]:
+        warnings = [self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits]
+        if self.facts is NO_FACTS:
+            return warnings
+        if run and run.state in GOOD_STATES and len(collect_fingerprints(self.facts.runs.get(run.id, NO_RUN))) > 1:
+            warnings.append(
+                f"both sides of a network partition ran {run.id}, with different definitions of the task, so its "
+                "result may mix them; `collect run TASK --full-refresh` collects everything again"
+            )
+        return warnings
 
     def _describe_pruned_runs(self) -> PrunedRuns | None:
         summary = merge.pick_largest_summary(self.facts)
@@ -516,7 +528,11 @@ def explain_blocked_task(core: Core, task: LiveTask) -> str | None:
         and task.upstream.after == task.effective.spec.after
     ):
         return task.upstream.problem
-    return core.steward.leasing.explain_no_node(task.needs)
+    reason = core.steward.leasing.explain_no_node(task.needs)
+    if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
+        remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
+        return f"{reason}; the run keeps the definition with which it began; {remedy}"
+    return reason
 
 
 def explain_waiting_task(core: Core, task: LiveTask) -> str | None:

@@ -1,5 +1,6 @@
 """Decodes stored specs, applies later changes to them, and derives where a run starts and which ranges it collects."""
 
+import hashlib
 from collections import OrderedDict
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from plugins.option_decoding import build_converter
 from plugins.option_renames import has_renames, to_current_spelling
 from plugins.upstream import DELETES, parse_traits
 from state.coverage import Interval, find_gaps
-from state.facts import CommandFact, Fact, SubmitPart
+from state.facts import CommandFact, Fact, RunFact, SubmitPart
 from state.merge import DesiredState
 
 
@@ -123,6 +124,8 @@ def validate_fact(fact: Fact) -> None:
             decode(spec)
     elif isinstance(fact, CommandFact):
         _validate_command(fact.arguments)
+    elif isinstance(fact, RunFact) and fact.spec:
+        decode_spec(fact.spec)
 
 
 def _validate_command(arguments: dict[str, Any]) -> None:
@@ -134,9 +137,10 @@ def _validate_command(arguments: dict[str, Any]) -> None:
 
 
 class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A task's spec with the user's later changes applied."""
+    """A task's spec with the user's later changes applied. `submitted`: the spec without them."""
 
     raw: bytes
+    submitted: bytes
     spec: TaskSpec
     priority: int
     limits: Limits
@@ -154,6 +158,30 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         """The spec as it is now."""
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
 
+    def compute_fingerprint(self) -> str:
+        """Hash the generation and the spec, without the priority, limits and retry policy, which a run follows live.
+
+        Returns "" for the definition that was submitted, so a task that is never edited stores nothing.
+        """
+        if not self.revision:
+            return ""
+        data = _encode_fixed_parts(self.spec, self.generation)
+        if data == _encode_fixed_parts(decode_spec(self.submitted), 0):
+            return ""
+        return hashlib.blake2b(data, digest_size=6).hexdigest()
+
+    def restore_for_run(self, fact: RunFact) -> "EffectiveSpec":
+        """Return the definition with which the open run of this fact began."""
+        raw = fact.spec or self.submitted
+        return msgspec.structs.replace(
+            self, raw=raw, spec=decode_spec(raw), revision=fact.revision, generation=fact.generation
+        )
+
+
+def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
+    fixed = msgspec.structs.replace(spec, priority=0, limits=Limits(), retry=Retry())
+    return msgspec.json.encode((generation, fixed), order="deterministic")
+
 
 def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
     raw = desired.spec or original
@@ -162,6 +190,7 @@ def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
     retry = spec.retry if desired.retry is None else _merge_section(spec.retry, desired.retry)
     return EffectiveSpec(
         raw=raw,
+        submitted=original,
         spec=spec,
         priority=spec.priority if desired.priority is None else desired.priority,
         limits=limits,

@@ -220,7 +220,7 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:
 
         return call
 
-    def begin(self: Steward, work: Any, request: Any) -> None:
+    def begin(self: Steward, work: Any, request: Any, _definition: object) -> None:
         facts = work.facts.runs.get(request.run)
         hits["run taken over"] += facts is not None and bool(facts.facts)
 

@@ -442,3 +442,18 @@ def lists_of_all_tenants() -> list[Patch]:
         return matching
 
     return [wrap_attribute(SlotSearch, "_iter_matching", wrap)]
+
+
+@planted
+def resumed_runs_take_the_edit() -> list[Patch]:
+    """A steward that takes a run over continues it with the current definition of the task."""
+    return [
+        (handing, "find_run_definition", lambda task, _run: task.effective),
+        (handing, "explain_restart", lambda _task, _run, _captures_changes: ""),
+    ]
+
+
+@planted
+def runs_without_a_fact_have_not_begun() -> list[Patch]:
+    """A run that has no fact is started with the current definition, although another steward may have begun it."""
+    return [(handing, "may_have_begun_unrecorded", lambda _task, _request, adopted_ms: adopted_ms < 0)]

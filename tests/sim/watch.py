@@ -100,6 +100,7 @@ class Watch:
             run = facts.runs.get(job.key.run) if facts is not None else None
             self._check_latest_claim(steward, job, task.slot)
             self._check_task_saved(steward, job, task)
+            self.world.edits.check_definition(job, run)
             if job.key.kind == "solo" and job.key.run == FIRST_RUN:
                 self._check_not_finished(job, entry.done, task.group_index)
             if run is not None and job.key.kind == "shard":

@@ -19,7 +19,7 @@ from node.core.user_facts import (
     split_submit,
 )
 from node.runtime.calls import SlotRouter
-from state.commands import COMMAND_TYPES
+from state.commands import COMMAND_TYPES, Command
 from state.merge import TERMINAL, pick_run_fact
 from state.summaries import is_run_pruned
 from tests.sim.disk import RecordId
@@ -112,9 +112,9 @@ class Workload:
         raws = [self._draw_spec(f"{tenant}-{key}-{i}", records, more) for i in range(self.rng.randint(1, 4))]
         return self._submit_specs(raws, tenant, key, region, through)
 
-    def submit_untracked(self, raw: bytes) -> SubmittedTask | None:
+    def submit_untracked(self, raw: bytes, key: str = "apart") -> SubmittedTask | None:
         """A task that other clients and the checkers of single runs leave alone."""
-        if not self._submit_specs([raw], FIRST_TENANT, "apart", self.world.regions[0], None):
+        if not self._submit_specs([raw], FIRST_TENANT, key, self.world.regions[0], None):
             return None
         self._submissions.pop()
         return self.tasks.pop()
@@ -255,9 +255,13 @@ class Workload:
     def send_command(
         self, node: SimNode, task: SubmittedTask, kind: str, run: str = "", *, by: str = "", priority: int = 5
     ) -> list[RecordId]:
+        command = msgspec.convert({"priority": priority, "run": run}, COMMAND_TYPES[kind])
+        return self.write_command(node, task, command, by=by)
+
+    def write_command(self, node: SimNode, task: SubmittedTask, command: Command, *, by: str = "") -> list[RecordId]:
+        kind = command.kind
         self._keys["wish"] += 1
         node.compactor.restore_batch(task.slot, task.batch)
-        command = msgspec.convert({"priority": priority, "run": run}, COMMAND_TYPES[kind])
         fact = build_command_fact(
             node.core.replicator.ledgers[task.slot], task.batch, [task.index], command,
             writer=node.core.writer,

@@ -26,6 +26,7 @@ from state import merge
 from tests.sim import checkers, coverage, faults, secrecy, tenants
 from tests.sim.clock import Clock
 from tests.sim.disk import RecordId
+from tests.sim.edits import Edits
 from tests.sim.model import ModelSink, decode_spec
 from tests.sim.network import Network
 from tests.sim.node import SimNode
@@ -86,6 +87,7 @@ class World:
         ]  # fmt: skip
         self.sessions = Sessions(self, self.seed)
         self.schedules = Schedules(self)
+        self.edits = Edits(self)
         self.commons = SimSharedRecords(self)
         self.injector = faults.Faults(self, self.faults)
 
@@ -149,6 +151,7 @@ class World:
             self.workload.send_random_command()
         self.sessions.step()
         self.schedules.step()
+        self.edits.step()
         self.commons.step()
         if self.rng.random() < 0.2:
             self.injector.inject_random()
@@ -196,6 +199,7 @@ class World:
         self.wait_until(30.0, checkers.replicas_agree)
         self.wait_until(30.0, checkers.one_steward_each)
         self.schedules.settle()
+        self.edits.settle()
         self._check_pause_and_cancel()
         self._resume_all()
         self.wait_until(60.0, checkers.tasks_end)

@@ -158,7 +158,8 @@ class Copier:
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
         self._confirm_single_files()
         if reader is not None and reader.effective.spec.steps != job.task.spec.steps:
-            await self._node.write_commands([ReplaceSpec(job.task.data)])
+            await self._replace_steps()
+            reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
         is_edited = not job.adds_records and any(
             sink.content.is_foreign and sink.content.has_records for sink in written
@@ -180,6 +181,13 @@ class Copier:
             if task.run and task.state in TERMINAL:
                 await self._node.write_commands([RetryRun(self._name_run("retry"), task.run.id)])
         replace_file(version_file, version.encode())
+
+    async def _replace_steps(self) -> None:
+        """Store the new steps. An interrupted run would keep the old ones, so a retry continues in its place."""
+        commands: list[Command] = [ReplaceSpec(self._job.task.data)]
+        if request := self._node.open_task().live_task.find_next_request():
+            commands += [AbandonRun(request.run), RetryRun(self._name_run("retry"), request.run)]
+        await self._node.write_commands(commands)
 
     def _retries_steps(self) -> bool:
         """Check whether only the steps are repeated. An incremental copy loads what is new first."""

@@ -425,6 +425,7 @@ class Leasing:
         self.scheduler.unrecorded[task.id] = task
         if self._loads is not None:
             self._loads[node] += 1
+        run.has_begun = True
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
         nodes = len(self.scheduler.ownership.get_live_nodes())

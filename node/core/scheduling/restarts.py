@@ -1,10 +1,11 @@
-"""Starts a run again that has lost a snapshot which it requires.
+"""Starts a run again if it has lost a snapshot which it requires, or cannot keep one definition of its task.
 
 The run ends as cancelled, and its fact asks for a successor. That is an ordinary new run, so the sinks discard what the
 first one has staged. Its id follows from the id of the first one: it sorts directly after it, and has the same last
 part, so a client that waits for the run also waits for the successor.
 """
 
+import re
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from node.core.protocol.jobs import SNAPSHOT_LOST
 from node.core.scheduling.run import LiveRun
 from state import merge
-from state.entries import TaskFacts
+from state.entries import RunFacts, TaskFacts
 from state.merge import RunRequest
 
 RESTARTED = "restarted"
@@ -25,7 +26,18 @@ _INFIX = "-again"
 def _split_run_id(run: str) -> tuple[str, int]:
     """Return the id of the first run, and the number of restarts since."""
     first, _, rest = run.partition(_INFIX)
-    return first, int(rest[0]) if rest[:1].isdigit() else 0
+    number = re.match(r"[0-9]{1,9}", rest)
+    return first, int(number[0]) if number else 0
+
+
+def count_restarts(run: str) -> int:
+    """Count the runs whose place the run with this id has taken."""
+    return _split_run_id(run)[1]
+
+
+def collect_fingerprints(run: RunFacts) -> set[str]:
+    """Return the definitions under which stewards have worked on a run. Only a network partition leads to several."""
+    return {fact.fingerprint for fact in run.facts.values() if fact.error_code != RESTARTED or fact.totals.written}
 
 
 def should_restart_run(run: LiveRun) -> bool:
@@ -33,7 +45,7 @@ def should_restart_run(run: LiveRun) -> bool:
     is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in run.list_failed_shards())
     published = run.stream_runs.list_published_streams() if is_lost and run.stream_runs else ()
     appended = any(stream.mode == "full" and sink.mode == "append" for stream in published for sink in stream.sinks)
-    return is_lost and not appended and _split_run_id(run.name)[1] < MAX_RESTARTS
+    return is_lost and not appended and count_restarts(run.name) < MAX_RESTARTS
 
 
 def find_successor(facts: TaskFacts, run: str) -> str:

@@ -401,9 +401,12 @@ class ResultRecorder:
         failure_state = "partial" if run.published else "failed"
         self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
 
-    def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
-        """End the run. If it has published everything and the task has steps, begin those instead."""
-        restarts = state in ("failed", "partial") and bool(error) and should_restart_run(run)
+    def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "", restart: bool = False) -> None:
+        """End the run. If it has published everything and the task has steps, begin those instead.
+
+        `restart`: a successor takes its place, for the reason in `error`.
+        """
+        restarts = restart or (state in ("failed", "partial") and bool(error) and should_restart_run(run))
         state = "cancelled" if restarts else state
         if run.loaded is None:
             self._finish_load(task, run, state)

@@ -35,6 +35,8 @@ class LiveRun:
     request: RunRequest
     name: str
     effective: EffectiveSpec
+    """The definition with which the run began. It never changes."""
+    fingerprint: str
     generation: int
     token: Token
     scheduled_ms: int
@@ -47,6 +49,8 @@ class LiveRun:
     step: LiveShard
     crashes: int
     """How often the task has hung or crashed a worker of its own since its last progress."""
+    has_begun: bool = False
+    """Whether this steward or an earlier one may have leased a job of the run."""
     streams: dict[str, model.StreamProfile] = field(default_factory=dict)
     throughput: ThroughputMeter = field(default_factory=ThroughputMeter)
     origin: str = ""
@@ -85,6 +89,7 @@ class LiveRun:
 
     def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
+        self.has_begun = True
         if (fact := merge.pick_run_fact(facts.facts)) is not None:
             self.started_ms, self.scheduled_ms = fact.started_ms, fact.scheduled_ms
             self.origin, self.since, self.ranges = fact.origin, fact.since, list(fact.ranges)
@@ -280,4 +285,6 @@ class LiveRun:
             loaded=self.loaded,
             upstream=self.upstream,
             error_code=error and next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), ""),
+            fingerprint=self.fingerprint,
+            spec=self.effective.raw if self.effective.revision and state == "running" else b"",
         )

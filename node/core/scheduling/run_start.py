@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import json, structs
 
 from collect_node.plugin import Range, ShardPlan, ordering
-from collect_node.schema.spec import Limits, RangeSpec
+from collect_node.schema.spec import Limits, RangeSpec, TaskSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
@@ -55,25 +55,35 @@ SHARDS_PER_NODE = 4
 """The default of `limits.shards`, for each node."""
 
 
-def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *, sharded: bool) -> LiveRun:
+def find_run_definition(task: LiveTask, run: str) -> EffectiveSpec:
+    """Return the definition with which the run began, or the current one if the ledger does not know the run."""
+    facts = task.facts.runs.get(run)
+    fact = merge.pick_run_fact(facts.facts) if facts is not None else None
+    return task.effective if fact is None else task.effective.restore_for_run(fact)
+
+
+def create_run(
+    task: LiveTask, request: RunRequest, token: Token, now_ms: int, *, definition: EffectiveSpec, sharded: bool
+) -> LiveRun:
     """Create a new run. `sharded`: whether the source splits its runs into shards.
 
     A run over a range is always planned, because the plan says what the run covers. The plan of a dead-letter replay
     is fixed.
     """
     replay = request.kind == "letters"
-    solo = not replay and task.effective.spec.mode != "range" and not sharded
+    solo = not replay and definition.spec.mode != "range" and not sharded
     run = LiveRun(
         request=request,
         name=request.run,
-        effective=task.effective,
-        generation=task.effective.generation,
+        effective=definition,
+        fingerprint=definition.compute_fingerprint(),
+        generation=definition.generation,
         token=token,
         scheduled_ms=request.at_ms,
         started_ms=now_ms,
         load_ms=max([now_ms, *(fact.load_ms + 1 for past in task.facts.runs.values() for fact in past.facts.values())]),
         solo=solo,
-        min_records=0 if replay else _compute_min_records(task),
+        min_records=0 if replay else _compute_min_records(task, definition.spec),
         phase="shards" if solo else "plan",
         shards=ShardSet([PlannedShard("0")] if solo else ()),
         step=LiveShard(PlannedShard("plan"), "plan"),
@@ -81,22 +91,24 @@ def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *
         upstream=task.upstream.runs if task.upstream and is_triggered_run(request.run) else {},
     )
     if replay:
-        shards, streams = _plan_replay(task, request)
+        shards, streams = _plan_replay(task, request, definition)
         run.adopt_plan(shards, streams=streams)
     return run
 
 
-def _plan_replay(task: LiveTask, request: RunRequest) -> tuple[list[PlannedShard], list[StreamPlan]]:
+def _plan_replay(
+    task: LiveTask, request: RunRequest, definition: EffectiveSpec
+) -> tuple[list[PlannedShard], list[StreamPlan]]:
     """Plan a replay of dead letters: one shard for each stream that has some, with the settings of its last run."""
-    names, generation = list_replayed_streams(request, task.facts), task.effective.generation
+    names = list_replayed_streams(request, task.facts)
     states = collect_stream_states(task.facts, without=request.run)
     plans = {name: state.plan for name, state in states.items()}
     current = {
         name: plan
         for name, plan in plans.items()
-        if plan.task_generation == generation and (states[name].published or not name)
+        if plan.task_generation == definition.generation and (states[name].published or not name)
     }
-    if not names or "" in current or not plans.keys() - {""} or task.effective.spec.combine_streams:
+    if not names or "" in current or not plans.keys() - {""} or definition.spec.combine_streams:
         return [PlannedShard("letters")] if names else [], [current[""]] if "" in current else []
     outdated = "it was not published with its current settings; run the task, then replay the dead letters that remain"
     streams = [
@@ -124,11 +136,10 @@ def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
     return run.request.revision < run.effective.revision and is_starting_over(task, run.generation)
 
 
-def _compute_min_records(task: LiveTask) -> int:
+def _compute_min_records(task: LiveTask, spec: TaskSpec) -> int:
     """Return how many records the next run must have. Unless the user says otherwise, an empty full run must not
     replace records that an earlier run has published.
     """
-    spec = task.effective.spec
     if spec.expect.records is not None:
         return spec.expect.records
     only_adds = all(sink.get("mode") in ADDITIVE_MODES and not deletes_rows(sink) for sink in spec.sink)
@@ -213,7 +224,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
         return True
     if (plan := merge.pick_plan(task.facts.runs[name])) and any(stream.name for stream in plan.streams):
         unplanned = any(stream.status == "failed" for stream in plan.streams)
-        edited = failed.revision != run.effective.revision
+        edited = failed.revision != run.effective.revision or failed.fingerprint != run.fingerprint
         return unplanned or edited or any(name < other < run.name for other in facts)
     replays = task.replay_runs
     later = [

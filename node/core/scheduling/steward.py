@@ -8,18 +8,25 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.dead_letters import get_stored_letters
+from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun
-from node.core.scheduling.run_start import OUTDATED_REPLAY, create_run, is_replay_outdated, set_starting_point
+from node.core.scheduling.run_start import (
+    OUTDATED_REPLAY,
+    create_run,
+    find_run_definition,
+    is_replay_outdated,
+    set_starting_point,
+)
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.companions import is_companion
-from node.spec.effective import BulkKind, apply_spec_changes, find_bulk_kind
+from node.spec.effective import BulkKind, EffectiveSpec, apply_spec_changes, find_bulk_kind
 from sharding.ids import TaskId, is_single_batch
 from state import facts as model
 from state import merge
@@ -49,7 +56,9 @@ LIVE_TASK_COST = 20
 
 
 class Steward:
-    """`sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`."""
+    """`sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`.
+    `captures_changes(name)`: the attribute of that name.
+    """
 
     def __init__(
         self,
@@ -57,6 +66,7 @@ class Steward:
         *,
         sharded: Callable[[str], bool],
         resumes: Callable[[str], bool],
+        captures_changes: Callable[[str], bool],
         executor: Executor,
         slot_leases: SlotLeases,
     ) -> None:
@@ -64,6 +74,9 @@ class Steward:
         self.leasing = Leasing(scheduler, executor, slot_leases)
         self.results = ResultRecorder(scheduler)
         self._sharded, self._resumes, self._slot_leases = sharded, resumes, slot_leases
+        self._captures_changes = captures_changes
+        self._adopted_ms: dict[int, int] = {}
+        """Slot -> when this node last became its steward."""
         self._dirty_slots: set[int] = set()
         self._dirty_batches: set[tuple[int, str]] = set()
         self._dirty_tasks: set[TaskKey] = set()
@@ -258,6 +271,7 @@ class Steward:
                 self._adopt_slot(slot)
 
     def _adopt_slot(self, slot: int) -> None:
+        self._adopted_ms[slot] = self.scheduler.wall_ms
         self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).batches, reverse=True)
         self._adopt_next_groups()
 
@@ -383,10 +397,12 @@ class Steward:
         self.scheduler.tasks[key] = task
         for group in self.scheduler.bulk.get((slot, name), ()):
             if lease := group.remove(index):
-                run = self._start_run(task, merge.build_first_request(task_group))
+                submitted = apply_spec_changes(raw, merge.DEFAULT_DESIRED)
+                run = self._start_run(task, merge.build_first_request(task_group), submitted)
+                run.has_begun = True
                 shard = run.shards["0"]
                 shard.state, (shard.node, shard.leased_at) = "leased", lease
-                shard.rate = apply_spec_changes(raw, merge.DEFAULT_DESIRED).limits.rate
+                shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)
         return task
@@ -402,14 +418,12 @@ class Steward:
         if task.effective.spec.sites is not None:
             self.scheduler.site_tasks.add(task.id)
         run = task.run
-        if run is not None and (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
-            run = None
+        if run is not None and not (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
+            self._restart_run_if_needed(task, run)
         if task.scheduled and not task.desired.paused:
             task.queue_due_runs(self.scheduler.wall_ms)
         if (request := self.leasing.find_startable_run(task)) is not None:
-            run = self._start_run(task, request)
-            if not self._end_run_if_cancelled(task, run) and is_replay_outdated(task, run):
-                self.results.finish_run(task, run, "failed", error=OUTDATED_REPLAY)
+            self._start_requested_run(task, request)
         self.results.finish_run_if_complete(task)
         if task.run is not None or task.desired.paused:
             task.upstream = None  # the next run must follow the upstream runs that are the latest by then
@@ -417,7 +431,7 @@ class Steward:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
         if task.run is not None:
             self._queue_task(task)
-        elif not task.recurring and task.find_next_request() is None:
+        elif not (task.recurring or task.has_unrecorded_end) and task.find_next_request() is None:
             self.scheduler.backlog.remove(task)
             self.scheduler.tasks.pop(task.id)
 
@@ -446,11 +460,24 @@ class Steward:
         if not can_end:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + 1.0)  # a message or the executor may be lost
             return False
+        self._cancel_open_shards(run)
+        self.results.finish_run(task, run, "cancelled")
+        return True
+
+    def _cancel_open_shards(self, run: LiveRun) -> None:
         for shard in run.shards.list_shards_in_states(*OPEN_STATES):
             shard.state = "cancelled"
             run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
-        self.results.finish_run(task, run, "cancelled")
-        return True
+
+    def _restart_run_if_needed(self, task: LiveTask, run: LiveRun, reason: str = "") -> None:
+        """Have a successor take the place of the run, if there is a `reason` or it cannot keep its definition."""
+        if not (task.desired.revision or task.group.conflicting_submits):
+            return
+        reason = reason or explain_restart(task, run, self._captures_changes)
+        if reason and not task.is_cancelled(run.request):
+            self.leasing.revoke_leases(task, drain=False)
+            self._cancel_open_shards(run)
+            self.results.finish_run(task, run, "cancelled", error=reason, restart=True)
 
     # ---- beginning a run
 
@@ -460,13 +487,28 @@ class Steward:
         if len(task.facts.runs) > 1 and (names := find_surplus_runs(task, scheduler.keep_runs)):
             scheduler.replicator.write(task.id.slot, build_summary_facts(task, names, scheduler.writer), scheduler.now)
 
-    def _start_run(self, task: LiveTask, request: RunRequest) -> LiveRun:
+    def _start_requested_run(self, task: LiveTask, request: RunRequest) -> None:
+        is_uncertain = False
+        definition = task.effective
+        if task.desired.revision:
+            is_uncertain = may_have_begun_unrecorded(task, request, adopted_ms=self._adopted_ms[task.id.slot])
+            definition = find_run_definition(task, request.run)
+        run = self._start_run(task, request, definition)
+        if self._end_run_if_cancelled(task, run):
+            return
+        if is_replay_outdated(task, run):
+            self.results.finish_run(task, run, "failed", error=OUTDATED_REPLAY)
+        else:
+            self._restart_run_if_needed(task, run, EDITED_BEFORE_START if is_uncertain else "")
+
+    def _start_run(self, task: LiveTask, request: RunRequest, definition: EffectiveSpec) -> LiveRun:
         """Start a run, or take over a run that an earlier steward started."""
         token = self.scheduler.ensure_claim(task.id.slot)
-        source, combined = str(task.effective.spec.source["plugin"]), task.effective.spec.combine_streams
-        sharded = self._sharded(source) and not (self._resumes(source) and (combined or task.is_legacy))
+        spec = definition.spec
+        source = str(spec.source["plugin"])
+        sharded = self._sharded(source) and not (self._resumes(source) and (spec.combine_streams or task.is_legacy))
         run = create_run(
-            task, request, token, self.scheduler.wall_ms, sharded=sharded or is_companion(task.effective.spec)
+            task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_companion(spec)
         )
         task.run = run
         self.scheduler.unrecorded[task.id] = task

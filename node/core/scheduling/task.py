@@ -73,7 +73,7 @@ class LiveTask:
     wake_at: float = 0.0
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
-    _needs: tuple[EffectiveSpec, TaskRequirements] | None = None
+    _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements] | None = None
     _past: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
 
@@ -101,11 +101,14 @@ class LiveTask:
 
     @property
     def needs(self) -> TaskRequirements:
+        """What a node must have for the open run, or else for the next one. A new placement applies at once."""
         if self.run is not None and self.run.loaded is not None:
             return _derive_step_requirements(self.run.effective.spec, self.group)
-        if self._needs is None or self._needs[0] is not self.effective:
-            self._needs = self.effective, derive_requirements(self.effective.spec, self.group.roots, self.group.origin)
-        return self._needs[1]
+        definition = self.effective if self.run is None else self.run.effective
+        if self._needs is None or self._needs[0] is not self.effective or self._needs[1] is not definition:
+            spec = replace(definition.spec, placement=self.effective.spec.placement)
+            self._needs = self.effective, definition, derive_requirements(spec, self.group.roots, self.group.origin)
+        return self._needs[2]
 
     @property
     def past(self) -> PastRuns:

@@ -15,6 +15,8 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import TaskGroupHistory
+from node.core.scheduling.run_start import find_run_definition
+from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
@@ -22,11 +24,12 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import TaskStore, require_disks
 from node.services.tasks.submit import TaskSubmits
+from node.spec.connections import has_moved, list_connection_keys
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
-from state.commands import Command, Pause, ReplayLetters, RetryRun, Undelete
+from state.commands import AbandonRun, Command, Pause, ReplayLetters, RetryRun, StartRun, Undelete
 from state.snapshot import StoredFact
 from state.storage.archive import compress_facts, decompress_facts
 
@@ -165,10 +168,30 @@ class HistoryTransfer:
                 self._retry_cancelled_run(history, request)
         elif paused:
             self._add_command(history, paused, Pause())
+        self._replace_run_if_connection_differs(history)
         facts = history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots)
         new = {fact[1]: fact for fact in facts if fact[1] not in existing_keys and not (deleted and fact[1][0] == "b")}
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
+
+    def _replace_run_if_connection_differs(self, history: TaskGroupHistory) -> None:
+        """Start an interrupted full run again if a connection of its name leads to another database in this mesh.
+
+        It would otherwise continue there at its old position. In the other modes, the job itself refuses to continue.
+        """
+        task = history.build_task()
+        request = task.find_next_request()
+        if request is None or request.kind == "letters" or task.is_cancelled(request) or history.group.count > 1:
+            return
+        spec = find_run_definition(task, request.run).spec
+        if spec.mode != "full" or not (request.run in task.facts.runs or request.origin):
+            return
+        connections = self._host.health.list_connections()
+        tables = [table for table in (spec.source, *spec.sink) if "connection" in table]
+        infos = [connections.get(key) for key in list_connection_keys(spec)]
+        if any(info is None or has_moved(table, info) for table, info in zip(tables, infos, strict=True)):
+            self._add_command(history, [0], AbandonRun(request.run))
+            self._add_command(history, [0], StartRun(_name_next_run(task, "run", request)))
 
     def _retry_cancelled_run(self, history: TaskGroupHistory, request: merge.RunRequest) -> None:
         """If the deletion has cancelled this run, retry it. The end of a run cannot be undone."""
@@ -177,10 +200,7 @@ class HistoryTransfer:
         if run is None or (fact := merge.pick_run_fact(run.facts)) is None or fact.state != "cancelled":
             return
         kind = "letters" if request.kind == "letters" else "retry"
-        name = user_facts.derive_run_id(
-            kind, task.tenant, f"{task.id}|{request.run}",
-            now_ms=read_wall_ms(), revision=task.desired.revision + 1, known=task.facts.runs,
-        )  # fmt: skip
+        name = _name_next_run(task, kind, request)
         command = ReplayLetters(name, request.letters) if kind == "letters" else RetryRun(name, request.run)
         self._add_command(history, [0], command)
 
@@ -190,3 +210,11 @@ class HistoryTransfer:
             writer=self._core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms(),
         )  # fmt: skip
         history.ledger.restore_batch([StoredFact(key, model.encode_fact(fact))])
+
+
+def _name_next_run(task: LiveTask, kind: str, request: merge.RunRequest) -> str:
+    """Name the run that takes the place of the requested one."""
+    return user_facts.derive_run_id(
+        kind, task.tenant, f"{task.id}|{request.run}",
+        now_ms=read_wall_ms(), revision=task.desired.revision + 1, known={*task.facts.runs, request.run},
+    )  # fmt: skip

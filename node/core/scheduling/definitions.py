@@ -1,0 +1,59 @@
+"""Decides when a run must start again, so that it never mixes two definitions of its task.
+
+Invariant (a run keeps its definition): all jobs of a run have the spec and the generation with which it began. The
+run's fact holds both unless they are as submitted, and every later steward continues with them, also in another mesh.
+
+Sinks store positions under the id of the run. So wherever that definition is unknown or cannot be kept, the run ends,
+and a successor with another id collects the data under the current definition; see `restarts`.
+"""
+
+from collections.abc import Callable
+
+from node.core.scheduling.restarts import collect_fingerprints, count_restarts
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, LiveTask
+from node.spec.effective import decode_spec
+from state.commands import ReplaceSpec
+from state.facts import FIRST_RUN
+from state.merge import RunRequest
+
+MAX_EDIT_RESTARTS = 9
+"""How often edits replace a run that has not begun. The ids of more successors would no longer sort by age."""
+EDITED_BEFORE_START = "the task was edited after the run was requested"
+
+
+def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms: int) -> bool:
+    """Check whether an earlier steward may have begun this run under an older definition, although it has no fact.
+
+    Small tasks run without a fact, and a steward may die before its fact is replicated. It may also have missed an edit
+    that was made shortly before the run was due. `adopted_ms`: when this node became the steward.
+    """
+    facts = task.facts.runs.get(request.run)
+    if (facts and facts.facts) or request.kind == "letters" or count_restarts(request.run):
+        return False
+    if not task.effective.compute_fingerprint():
+        return False
+    if request.run == FIRST_RUN:
+        submitted = decode_spec(task.effective.submitted)
+        return submitted.schedule is None and not submitted.after
+    if request.kind != "schedule":
+        return request.revision < task.effective.revision
+    edits = (fact for fact in task.facts.commands if fact.kind == ReplaceSpec.kind)
+    return request.at_ms < adopted_ms and any(request.at_ms < edit.at_ms + MAX_CLOCK_SKEW_MS for edit in edits)
+
+
+def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[str], bool]) -> str:
+    """Say why the open run must start again under the current definition; "" if it continues."""
+    facts = task.facts.runs.get(run.name)
+    if facts is not None and collect_fingerprints(facts) - {run.fingerprint}:
+        return "both sides of a network partition began it, with different definitions of the task"
+    if facts is not None and task.group.conflicting_submits and not (run.fingerprint or count_restarts(run.name)):
+        is_shared = any(fact.token != run.token for fact in facts.facts.values())
+        return "two different tasks were submitted under its name or key" if is_shared else ""
+    if run.effective is task.effective or run.request.kind == "letters" or run.loaded is not None:
+        return ""
+    is_waiting = not (run.has_begun or run.origin) and count_restarts(run.name) < MAX_EDIT_RESTARTS
+    is_endless = run.resumes_by_position and captures_changes(run.effective.spec.source["plugin"])
+    if not (is_waiting or is_endless) or run.fingerprint == task.effective.compute_fingerprint():
+        return ""
+    return EDITED_BEFORE_START if is_waiting else "the definition of the task has changed"
