@@ -6,6 +6,7 @@ some sources can prove with a data version. Otherwise the run gets a warning, or
 """
 
 import contextlib
+import hashlib
 import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -68,6 +69,21 @@ def assign_snapshot(
         )
         for plan in plans
     ]
+
+
+def hash_columns(columns: Sequence[str]) -> str:
+    """Return the `ShardPlan.columns` of a table with these columns."""
+    return f"{len(columns)}:{hashlib.blake2b(msgspec.json.encode(columns), digest_size=4).hexdigest()}"
+
+
+def require_planned_columns(shard: ShardPlan, table: str, columns: Sequence[str]) -> None:
+    """Raise Permanent if a column was renamed or dropped since the plan, because other shards have its old name."""
+    if shard.columns and hash_columns(columns[: int(shard.columns.partition(":")[0])]) != shard.columns:
+        raise Permanent(
+            f"{table}: a column was renamed, dropped or moved during the run, so its rows would have different "
+            f"columns; start a new run instead of retrying this one. It now has: {', '.join(columns):.300}",
+            code="snapshot-lost" if shard.restarts else "source-changed",
+        )
 
 
 async def read_shard(

@@ -83,7 +83,7 @@ class ReplaceSpec(Command, frozen=True):
 class CommandSites(Command, frozen=True):
     """For a task with `sites`: what one site should do, or all of them if `site` is empty.
 
-    `action`: pause, resume, run, accept, refresh, refresh-streams, retry or replay.
+    `action`: pause, resume, run, accept, accept-new, refresh, refresh-streams, retry or replay.
     """
 
     kind = "sites"
@@ -101,6 +101,7 @@ class RunCommand(Command, frozen=True):
 class StartRun(RunCommand, frozen=True):
     """`force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
+    `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held`.
     """
 
     kind = "run"
@@ -108,6 +109,7 @@ class StartRun(RunCommand, frozen=True):
     accept_sink: bool = False
     refreshes: int | None = None
     streams: tuple[str, ...] = ()
+    accepted: dict[str, list[str]] = {}
 
 
 class RetryRun(RunCommand, frozen=True):
@@ -151,6 +153,7 @@ def encode_command(command: Command, *, revision: int, at_ms: int, indices: list
         field.name: value
         for field in msgspec.structs.fields(command)
         if (value := getattr(command, field.name)) != field.default
+        and (value or field.default_factory is msgspec.NODEFAULT)
     }
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)

@@ -148,6 +148,46 @@ def merge_fields(fields: Fields, more: Fields) -> Fields:
     return {name: list(dict.fromkeys([*fields.get(name, ()), *more.get(name, ())])) for name in streams}
 
 
+class BoundNames(Fact, frozen=True, array_like=True):
+    """What runs have learned about the names in their source; see `node.execution.binding`.
+
+    columns: the tables and columns that may reach the sinks. A table has an empty list until it is read.
+    bound: the names in the task that have matched, by stream.
+    held: the new columns that were held back. An empty list stands for a whole table.
+    """
+
+    columns: Fields = {}
+    bound: Fields = {}
+    held: Fields = {}
+
+    def __bool__(self) -> bool:
+        return bool(self.columns or self.bound or self.held)
+
+    def add(self, other: "BoundNames | None") -> "BoundNames":
+        if not other:
+            return self
+        return BoundNames(
+            merge_fields(self.columns, other.columns),
+            merge_fields(self.bound, other.bound),
+            merge_fields(self.held, other.held),
+        )
+
+    def subtract(self, other: "BoundNames | None") -> "BoundNames":
+        if not other:
+            return self
+        return BoundNames(
+            subtract_fields(self.columns, other.columns),
+            subtract_fields(self.bound, other.bound),
+            subtract_fields(self.held, other.held),
+        )
+
+
+def subtract_fields(fields: Fields, known: Fields) -> Fields:
+    """Return the streams and the fields that `known` lacks."""
+    rest = {stream: [name for name in names if name not in known.get(stream, ())] for stream, names in fields.items()}
+    return {stream: names for stream, names in rest.items() if names or stream not in known}
+
+
 def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
     """Return the first `MAX_SCHEMA_CHANGES` distinct changes of both."""
     return tuple(dict.fromkeys(changes + more))[:MAX_SCHEMA_CHANGES] if more else changes
@@ -160,6 +200,7 @@ class Totals(Fact, frozen=True, array_like=True):
     changed: the values that were not stored exactly, by reason.
     schema_changes: what was changed in the columns of the sinks.
     warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
+    names: what the run has added to the task's `BoundNames`.
     """
 
     read: BoundedInt = 0
@@ -172,6 +213,7 @@ class Totals(Fact, frozen=True, array_like=True):
     changed: Drops = {}
     schema_changes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    names: BoundNames | None = None
 
     def add(self, other: "Totals") -> "Totals":
         return Totals(
@@ -185,6 +227,7 @@ class Totals(Fact, frozen=True, array_like=True):
             merge_drop_counts(self.changed, other.changed),
             merge_schema_changes(self.schema_changes, other.schema_changes),
             merge_schema_changes(self.warnings, other.warnings),
+            self.names.add(other.names) if self.names else other.names,
         )
 
 
@@ -262,6 +305,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
     snapshot: Any = None
     pinned: bool = False
     restarts: bool = False
+    columns: str = ""
 
 
 def make_shard_key(stream: str, shard: str) -> str:
@@ -355,6 +399,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
     schema: Any = None
     streams: list[StreamPlan] = []
     warnings: tuple[str, ...] = ()
+    names: BoundNames | None = None
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):
@@ -399,9 +444,16 @@ class FinishedShards(Fact, frozen=True, array_like=True):
     shards: list[EndedShard]
 
 
+HIDDEN_VALUE = "***"
+WHOLE_RECORD = ""
+"""In `LetterFact.hidden`: the record could not be split into fields, so no part of it is shown."""
+
+
 class LetterFact(Fact, frozen=True, array_like=True):
     """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record never gives two
     dead letters. types: what the JSON form of the record does not show; only the node that replays it reads them.
+
+    hidden: the fields that the task masks or drops at a later step, and that are never shown. None: it hides nothing.
     """
 
     id: str
@@ -415,6 +467,7 @@ class LetterFact(Fact, frozen=True, array_like=True):
     record: Any
     attempts: BoundedInt = 1
     types: str = ""
+    hidden: list[str] | None = None
 
 
 class LetterList(Fact, frozen=True, array_like=True):
@@ -484,6 +537,7 @@ class RunSummary(Fact, frozen=True, array_like=True):
     collected: list[CarriedState] = []
     samples: list[RunSample] = []
     streams: list[StreamState] = []
+    names: BoundNames | None = None
 
     @property
     def name(self) -> str:

@@ -74,6 +74,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     accept_sink: bool = False
     refreshes: int | None = None
     streams: tuple[str, ...] = ()
+    accepted: Fields = {}
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):

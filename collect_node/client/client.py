@@ -175,6 +175,7 @@ class AsyncClient(Connection):
         full_refresh: bool = False,
         streams: Iterable[str] = (),
         accept_sink: bool = False,
+        accept_new: bool = False,
         tenant: str | None = None,
         timeout: float | None = None,
     ) -> list[Task]:
@@ -184,7 +185,12 @@ class AsyncClient(Connection):
         are those of `collect run`. A full refresh cannot be queued, so the call waits up to `timeout` seconds for the
         run in progress to end, and then raises WaitTimeout.
         """
-        options = {"full_refresh": full_refresh, "streams": _list_strings(streams), "accept_sink": accept_sink}
+        options = {
+            "full_refresh": full_refresh,
+            "streams": _list_strings(streams),
+            "accept_sink": accept_sink,
+            "accept_new": accept_new,
+        }
         deadline, started = runs.compute_deadline(timeout), list[Task]()
         await self._learn_nodes()
         for task in await self.find_tasks(ref, tenant=tenant):

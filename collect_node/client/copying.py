@@ -38,6 +38,7 @@ def copy(
     follow: bool = False,
     keep_slot: bool = False,
     full_refresh: bool = False,
+    accept_new: bool = False,
     save: Address | None = None,
     yes: bool = False,
     timeout: float | None = None,
@@ -67,6 +68,7 @@ def copy(
         follow: Keep applying the changes of PostgreSQL, until `timeout` or an interruption.
         keep_slot: With `follow`, keep the replication slot, so that the next call continues.
         full_refresh: Start from the beginning, and replace the earlier copy.
+        accept_new: Copy the new tables and columns that a mask holds back.
         save: Copy nothing, but write this task file for a mesh.
         yes: Replace data that this copy did not write.
         timeout: Stop the copy after this many seconds.
@@ -90,6 +92,7 @@ def copy(
         words += [f"--{name}={each}" for each in values]
     words += [
         *["--full-refresh"] * full_refresh,
+        *["--accept-new"] * accept_new,
         *["--yes"] * yes,
         *["--follow"] * follow,
         *["--keep-slot"] * keep_slot,

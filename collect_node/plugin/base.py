@@ -43,6 +43,8 @@ from collect_node.plugin.data import (
     SinkContext,
     SinkHistory,
     Stream,
+    TransformNames,
+    list_batch_fields,
 )
 from collect_node.plugin.errors import Permanent
 from collect_node.plugin.exact_json import to_json
@@ -72,6 +74,8 @@ class Plugin(ABC, Generic[OptionsT]):
             it gets lists of records with JSON values.
         operational_options: The options of a plugin that do not affect its output, such as timeouts and
             credentials. If the user changes only these, the task keeps its cursor and its records.
+        template_options: The options in which the plugin replaces placeholders such as `{page}`, and refuses those
+            that it does not know. In other options that name a path, a URL or a table, the node refuses them all.
         context: What the node provides. Set by `initialize`.
         options: The options from the task file, with the values of secrets filled in. Set by `initialize`.
 
@@ -83,6 +87,7 @@ class Plugin(ABC, Generic[OptionsT]):
     inline: ClassVar[bool] = False
     typed: ClassVar[bool] = False
     operational_options: ClassVar[frozenset[str]] = frozenset()
+    template_options: ClassVar[frozenset[str]] = frozenset()
     context: PluginContext
     options: OptionsT
 
@@ -140,6 +145,8 @@ class Source(Plugin[OptionsT]):
             mistake them for the values of a field.
         default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
         columnar: It yields `Columns` if `context.accepts_columns`. Its batches are then much larger by default.
+        declares_fields: The schema of a batch has all its fields, as for a table or the header of a CSV file.
+            Otherwise the names in a task are checked against a sample of the records.
         schema: The types that `plan` has inferred from a sample. All shards find them in `CollectRequest.schema`.
         stream_options: The options that name the only stream of a task. The first that is set stands for `{stream}`.
         stream_filters: The options that only select among several streams. Changing them restarts no stream.
@@ -166,6 +173,7 @@ class Source(Plugin[OptionsT]):
     counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000
     columnar: ClassVar[bool] = False
+    declares_fields: ClassVar[bool] = False
     schema: Schema = Schema()
     stream_options: ClassVar[tuple[str, ...]] = ("stream",)
     stream_filters: ClassVar[tuple[str, ...]] = ()
@@ -251,6 +259,10 @@ class Source(Plugin[OptionsT]):
     async def list_streams(self) -> list[str]:
         """Name the streams that the options select. Default: all that `discover` finds."""
         return [stream.name for stream in await self.discover()]
+
+    async def list_all_streams(self) -> list[str] | None:
+        """Name the streams including those that the option `exclude` leaves out. None: they are unknown."""
+        return None
 
     async def describe_stream(self, name: str) -> Stream:
         """Return the fields and the primary key of a stream; of the only one if `name` is empty.
@@ -744,6 +756,23 @@ class Transform(Plugin[OptionsT]):
         Return "" if the column may no longer identify a record: it is dropped or masked, a cast may make two values
         equal, or one record becomes several. This is the default. Sinks then upsert only with a `key` from the task
         file. `source_type`: the type that the column has in the source.
+        """
+        return ""
+
+    @staticmethod
+    def describe_names(options: OptionsT, /) -> TransformNames:
+        """Tell which fields the options name, so that the node can check them before a record is written."""
+        return TransformNames()
+
+    def list_received_fields(self, batch: Batch) -> list[str]:
+        """List the fields of a batch under the names that the options use for them."""
+        return list_batch_fields(batch)
+
+    @staticmethod
+    def trace_visible_field(options: OptionsT, field: str, /) -> str:
+        """Return the name of a field after this transform; "" if it hides any part of it, or if that is unknown.
+
+        A dead letter shows only the fields that stay visible up to the last transform that hides one.
         """
         return ""
 

@@ -69,6 +69,8 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
         starts_over: The sink has records from before a full refresh.
         named_tables: The tables that `[streams]` names without wildcards.
         get_rules: Returns the rules for the table with this name.
+        admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
+            holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
 
@@ -81,6 +83,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     starts_over: bool = False
     named_tables: frozenset[str] = frozenset()
     get_rules: Callable[[str], TableRules] = lambda _: TableRules()
+    admit_table: Callable[..., bool] = lambda _, **__: True
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
 

@@ -146,6 +146,34 @@ class Batch(msgspec.Struct):
     change: ChangeStep | None = None
 
 
+def list_batch_fields(batch: Batch) -> list[str]:
+    """List the fields that the schema or any record of a batch has."""
+    records = batch.records
+    shapes = [records.table.column_names] if isinstance(records, Columns) else dict.fromkeys(map(tuple, records))
+    return [*dict.fromkeys([*batch.schema.index_fields(), *(name for shape in shapes for name in shape)])]
+
+
+class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
+    """The names in the options of a transform, as `Transform.describe_names` returns them.
+
+    Attributes:
+        stream: The only stream that the transform changes; "" for all.
+        uses: An option, and a field of the input that it names. A stream without that field is stopped.
+        optional: Fields that the source may lack, although an option names them.
+        outputs: Fields of the result that the options name. They are never held back.
+        hides: It masks or drops fields, so the task holds back new tables and columns.
+        accepts_new_fields: It turns that off for its streams.
+
+    """
+
+    stream: str = ""
+    uses: Sequence[tuple[str, str]] = ()
+    optional: Sequence[str] = ()
+    outputs: Sequence[str] = ()
+    hides: bool = False
+    accepts_new_fields: bool = False
+
+
 class Range(msgspec.Struct, frozen=True, kw_only=True):
     """The range `[from_, to)` of a field. Bounds are RFC 3339 instants in UTC, numbers or strings.
 
@@ -191,6 +219,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
         pinned: The shard runs in the process that made the plan, while that process keeps asking `is_run_reading`.
         restarts: The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
             starts it again. Its streams are therefore published as late as possible.
+        columns: A digest of the columns that the plan has seen, for a source that checks them in each shard.
 
     """
 
@@ -203,6 +232,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     snapshot: Any = None
     pinned: bool = False
     restarts: bool = False
+    columns: str = ""
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):

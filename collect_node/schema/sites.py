@@ -42,6 +42,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `stream_refreshes`: for each name or pattern of streams, a number that rises when they must start over.
     - `runs`, `retries`, `replays`, `accepts`: numbers that rise with each `collect run`, `collect task retry`, replay
       of dead letters and `collect run --accept-sink`. A site acts once on a number that it has not seen.
+    - `admissions`: the same for `collect run --accept-new`.
     """
 
     task: str
@@ -57,6 +58,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     retries: int = 0
     replays: int = 0
     accepts: int = 0
+    admissions: int = 0
 
 
 class Backlog(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -67,6 +67,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `shards`: the number of its shards in each state.
     - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), records per second, and estimated seconds left.
     - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
+    - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
     - `schema_changes`: the columns that it has added to the sinks, or widened there.
     - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
     - `warnings`: what to know about its result, for example that it was not read from one snapshot.
@@ -85,6 +86,7 @@ class Run(msgspec.Struct, kw_only=True):
     eta_s: float | None = None
     error: str | None = None
     new_fields: dict[str, list[str]] = {}
+    held_back: list[str] = []
     anomalies: list[Anomaly] = []
     schema_changes: list[str] = []
     error_code: str | None = None
@@ -458,6 +460,7 @@ class DeadLetterItem(msgspec.Struct, kw_only=True):
     """A record that was rejected. Edit `record` and replay it with `retry`.
 
     `column` is the field of the record that `reason` names, if it names one. `cause` is the id of its group.
+    A value that the task masks or drops is shown as `***`. If you leave it so, a replay uses the stored value.
     """
 
     version: int

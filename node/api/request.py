@@ -177,11 +177,12 @@ class RunBody(RequestBody):
     """What to do if a sink and the mesh disagree about earlier runs. `full_refresh`: collect everything again, and
     replace the records in the sinks. `accept_sink`: continue with the sinks as they are. `streams`: limit the full
     refresh to the streams with these names or patterns. `queue`: if a run is in progress, start this one after it;
-    a full refresh cannot be queued.
+    a full refresh cannot be queued. `accept_new`: copy the new tables and columns that the task has held back.
     """
 
     full_refresh: bool = False
     accept_sink: bool = False
+    accept_new: bool = False
     streams: list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]] = []
     queue: bool = False
 

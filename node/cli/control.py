@@ -138,6 +138,7 @@ def run_tasks(
     full_refresh: Flag = False,
     stream: RepeatedOption = (),
     accept_sink: Flag = False,
+    accept_new: Flag = False,
     site: AtSite = None,
     wait: Flag = False,
     timeout: str | None = None,
@@ -159,6 +160,8 @@ def run_tasks(
             run as usual.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
             records stay missing, and a sink without a key may get records twice.
+        accept_new: Copy the new tables and columns that the task has held back because it masks or drops a field.
+            `collect show` lists them.
         wait: Follow the new run until it ends. It begins after a run that is in progress, or when a paused task is
             resumed. The exit code is 0 if it succeeded, 3 if it has dead letters or only some streams failed, and 1 if
             it failed, was cancelled, or the time is up. A task with `sites` has no run to wait for.
@@ -168,7 +171,12 @@ def run_tasks(
         raise UsageError("use --full-refresh or --accept-sink, but not both")
     if stream and not full_refresh:
         raise UsageError("--stream needs --full-refresh; to leave a stream out, set skip = true in [streams.NAME]")
-    options = {"full_refresh": full_refresh, "accept_sink": accept_sink, "streams": list(stream)}
+    options = {
+        "full_refresh": full_refresh,
+        "accept_sink": accept_sink,
+        "accept_new": accept_new,
+        "streams": list(stream),
+    }
     given = {name: chosen for name, chosen in options.items() if chosen}
     deadline = monotonic() + parse_timeout(timeout, wait=wait)
     request = ControlRequest("run", given, selection, output, endpoint, deadline if wait else None, site)

@@ -481,6 +481,7 @@ def build_run_row(run: Run) -> dict[str, Any]:
         "changed values": "; ".join(f"{count:,} in {why}" for why, count in records.changed_values.items()) or None,
         "schema changes": "; ".join(run.schema_changes) or None,
         "warnings": "; ".join(run.warnings) or None,
+        "held back": ", ".join(run.held_back) or None,
         "new fields": _format_new_fields(run.new_fields),
         "rate": None if run.rate is None else f"{run.rate:,.0f}/s",
         "eta": None if run.eta_s is None else f"{run.eta_s:,.0f} s",

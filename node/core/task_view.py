@@ -31,6 +31,8 @@ from node.core.change_view import describe_changes
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
+from node.core.scheduling.bound_names import describe_held_names
+from node.core.scheduling.dead_letters import hide_position, hide_record
 from node.core.scheduling.dependencies import list_awaited_tasks
 from node.core.scheduling.restarts import collect_fingerprints, find_successor
 from node.core.scheduling.run import LiveRun
@@ -44,7 +46,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, STAGES, ShardProgress, Totals
+from state.facts import FIRST_RUN, STAGES, BoundNames, ShardProgress, Totals
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned
@@ -260,11 +262,16 @@ class TaskReader:
             rate=None if rate is None else round(rate, 1),
             eta_s=estimate_time_left(progress, totals.read, rate) if state == "running" else None,
             new_fields=totals.fields,
+            held_back=self._list_held_names(name, totals),
             schema_changes=list(totals.schema_changes),
             warnings=list(totals.warnings),
             error=error or None,
             error_code=(fact and fact.error_code) or None,
         )
+
+    def _list_held_names(self, run: str, totals: Totals) -> list[str]:
+        plan = merge.pick_plan(self.facts.runs[run]) if run in self.facts.runs else None
+        return describe_held_names(BoundNames().add(plan.names if plan else None).add(totals.names).held)
 
     def find_run(self, name: str) -> Run | None:
         """Describe a run, even one that was requested and has not begun. None if it is unknown, or no longer kept."""
@@ -489,8 +496,8 @@ class TaskReader:
         return [
             DeadLetterItem(
                 version=1, id=letter.id, task=str(self.id), run=run, shard=letter.shard, stream=letter.stream,
-                position=letter.position, step=letter.step, code=letter.code, reason=letter.reason,
-                attempts=letter.attempts, at=format_timestamp(letter.at_ms), record=letter.record,
+                position=hide_position(letter), step=letter.step, code=letter.code, reason=letter.reason,
+                attempts=letter.attempts, at=format_timestamp(letter.at_ms), record=hide_record(letter),
             )
             for run, letter in merge.list_dead_letters(self.facts)
         ]  # fmt: skip

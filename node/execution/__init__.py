@@ -21,6 +21,9 @@ delivery never depends on them.
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     steps            runs SQL and programs after a run was published
     transforms       sends its batches through the transforms
+    binding          binds the names in a task to the fields of its source; holds back new tables and columns
+    shared_names     checks the names that are given for several tables or shards
+    letter_masks     removes hidden values from the reason of a dead letter
     change_rules, change_transforms
                      the settings and the transforms of each table, if the source follows the log of a database
     sinks            writes to the sinks of a shard and tracks the position of each

@@ -26,9 +26,8 @@ from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, R
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.job import build_failure_fields
 from node.execution.loop import JobControl, StopReason
-from node.execution.pipeline import close_stream
 from node.execution.plugins import JobPlugins, PluginHost
-from node.execution.records import to_json_batch
+from node.execution.records import close_stream, to_json_batch
 from node.execution.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
 

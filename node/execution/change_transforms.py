@@ -27,7 +27,7 @@ _MARKER_FIELDS = frozenset({CHANGE, CHANGED_AT, TABLE, SEQUENCE})
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
     """Return the transforms for the kind of source that the job has."""
-    return ChangeTransforms(plugins) if plugins.captures_changes else ShardTransforms(plugins)
+    return ChangeTransforms(plugins) if plugins.follows_log else ShardTransforms(plugins)
 
 
 class ChangeTransforms(ShardTransforms):
@@ -60,12 +60,12 @@ class ChangeTransforms(ShardTransforms):
             await self._tables[batch.stream][1].open()
         plugins, transforms = self._tables[batch.stream]
         if not self._mirrors:
-            if transforms.needed and not _is_page(batch):
+            if plugins.spec.transform and not _is_page(batch):
                 _hide_previous_keys(plugins, batch)
             await self._warn_about_lost_field(batch, result := transforms.apply(batch, letters))
             return result
         traced = _trace_key(plugins, batch)
-        if not transforms.needed or _is_page(batch):
+        if not plugins.spec.transform or _is_page(batch):
             result = transforms.apply(batch, letters)
         else:
             result = _transform_changes(transforms, batch, traced, letters)

@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any
 
@@ -33,11 +33,13 @@ from collect_node.plugin.changes import TABLE
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
+from node.execution.letter_masks import mask_reason
 from node.execution.letter_types import encode_types, restore_types
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 
 MAX_RAW_LENGTH = 64 * 1024
 """Characters of a malformed record that are kept. People read them; nobody replays megabytes."""
+ListHiddenFields = Callable[[str, int, Any], list[str] | None]
 
 
 class DeadLetters:
@@ -45,9 +47,19 @@ class DeadLetters:
 
     `allowed`: how many it may have before it fails. `keep`: False if the spec says `dead_letters = false`;
     then the first rejected record fails the shard. `secrets`: values to mask; the set may grow later.
+    `list_hidden`: tells which fields of a record must not be shown; see `NameBinder.list_hidden_fields`.
     """
 
-    def __init__(self, shard: str, *, secrets: AbstractSet[str], allowed: int = sys.maxsize, keep: bool = True) -> None:
+    def __init__(
+        self,
+        shard: str,
+        *,
+        secrets: AbstractSet[str],
+        allowed: int = sys.maxsize,
+        keep: bool = True,
+        list_hidden: ListHiddenFields = lambda *_: None,
+    ) -> None:
+        self._list_hidden = list_hidden
         self._shard = shard
         self._max_count = allowed
         self._keep = keep
@@ -62,7 +74,11 @@ class DeadLetters:
         Raises Permanent if there are more than allowed.
         """
         step, ordinal, index = place
-        reason = replace_surrogates(mask_secrets(reason, self._secrets))
+        stored = _to_json_value(record)
+        hidden = self._list_hidden(batch.stream, max(0, ordinal - 1), stored)
+        if hidden and step.startswith("sink "):  # all transforms have changed the record
+            hidden = []
+        reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
             raise Permanent(f"record {index + 1} of a batch: {reason}", code=code)
         letter = DeadLetter(
@@ -72,8 +88,9 @@ class DeadLetters:
             step=step,
             code=code,
             reason=reason,
-            record=mask_record(_to_json_value(record), self._secrets),
+            record=mask_record(stored, self._secrets),
             types=encode_types(record, batch.schema),
+            hidden=hidden,
         )
         self._append_letter(letter)
 

@@ -13,8 +13,7 @@ from collect_node.plugin.types import INTEGER_RANGES, NULL
 from node.execution.change_transforms import create_transforms
 from node.execution.dead_letters import DeadLetters
 from node.execution.diff_subject import Subject
-from node.execution.pipeline import close_stream
-from node.execution.records import protect_verbatim_fields
+from node.execution.records import close_stream, protect_verbatim_fields
 from node.spec import streams
 
 _RUN_VALUES = ("{load_time}", "{run}")
@@ -133,7 +132,10 @@ class StreamRows:
         self, selection: RowSelection, keeps: Callable[[Record], bool] | None = None
     ) -> AsyncGenerator[Batch, None]:
         """Yield at least the selected rows, after the transforms. `keeps`: filters the rows before them."""
-        letters, reason = DeadLetters("", secrets=self.plugins.secret_values), ""
+        letters, reason = (
+            DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields),
+            "",
+        )
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
             async for batch in batches:
                 self._on_read(len(batch.records))

@@ -55,6 +55,7 @@ class Subject:
         job = replace(
             job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec, mode=mode, plan=None,
             legacy=task.legacy, generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
+            names=task.names,
         )  # fmt: skip
         if stream is not None and (state := task.streams.get(stream)) is not None:
             job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)

@@ -280,7 +280,7 @@ class JobRun:
             "schema": plan.schema,
             "stream_plans": plan.streams,
             **planner.published,
-            "counts": msgspec.structs.replace(counts, warnings=warnings),
+            "counts": msgspec.structs.replace(counts, warnings=warnings, names=self.plugins.binder.found or None),
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:

@@ -21,7 +21,7 @@ source, `on_tick` commits in the background.
 import asyncio
 import math
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -41,6 +41,8 @@ from node.execution.dead_letters import DeadLetters
 from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.progress import ShardProgress
+from node.execution.records import close_stream
+from node.execution.shared_names import bind_shared_names
 from node.execution.sink_check import explain_lost_commits
 from node.execution.sinks import ShardSinks, is_same_position
 from node.execution.transforms import check_batch_type
@@ -151,6 +153,9 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
+        if self._plugins.captures_changes:  # other runs have a plan, which does that
+            self._step = self._source_step
+            await bind_shared_names(self._plugins)
         while True:
             await self._read_source(self._find_start_position())
             if not self._exhausted:
@@ -269,6 +274,8 @@ class Pipeline:
         self._continues = batch.change is not None and batch.change.continues
         transformed, skipped = await self._apply_transforms(batch) if self._transforms.needed else (batch, 0)
         self._step = ""
+        if self._transforms.needed:
+            await self._plugins.raise_held_alerts()
         written = await self._sinks.write(transformed, self.progress.letters)
         self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)
         self._dirty = self._dirty or not is_same_position(batch.end, self._read_to)
@@ -397,9 +404,3 @@ class Pipeline:
     def _on_background_commit(self, commit: asyncio.Task[None]) -> None:
         if not commit.cancelled() and commit.exception() is not None:
             self._control.interrupt_wait()
-
-
-async def close_stream(stream: AsyncIterator[Batch]) -> None:
-    """Close the generator, so that it releases its files before its source shuts down."""
-    if isinstance(stream, AsyncGenerator):
-        await stream.aclose()

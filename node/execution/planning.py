@@ -32,9 +32,11 @@ from collect_node.plugin import (
 )
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
+from node.execution.binding import suggest_name
 from node.execution.first_run import is_small_first_run, publish_small_run
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
+from node.execution.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
@@ -52,6 +54,7 @@ MIXED_FOLDER_WARNING = (
     "each stream now has its own files, but those of the earlier runs are still directly at {!r}; "
     "delete them once this run has succeeded"
 )
+GONE_REMEDY = "If it is gone for good, set skip = true for it"
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 DescribeError = Callable[[BaseException, str], tuple[str, bool]]
@@ -84,12 +87,23 @@ class RunPlanner:
             if collects_several_streams(self._plugins, source):
                 plan = await self._plan_streams(source)
             else:
+                await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
                 plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
                 plan = await self._plan_shards(source, plugins or self._plugins)
         finally:
             await source.shutdown()
         check_plan_size(plan.shards)
         return plan
+
+    async def _bind_combined_streams(self, source: Source) -> None:
+        """If several streams are collected as one, check the names, and record the tables for the shards."""
+        binder = self._plugins.binder
+        if source.captures_changes:  # its shard does that
+            return
+        names = await source.list_streams() if binder.has_several_streams else None
+        await bind_shared_names(self._plugins, names)
+        for name in names or ():
+            binder.admit_table(name, is_first_look=True)
 
     async def _plan_streams(self, source: Source) -> FixedPlan:
         chosen = await self._control.wait_interruptibly(lambda: self.choose_streams(source))
@@ -112,20 +126,30 @@ class RunPlanner:
         job, chosen = self._plugins.job, []
         names = await source.list_streams()
         unmatched = find_unmatched_patterns(self._plugins, names)
+        await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
         for name in names:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
             try:
-                if not streams.merge_stream_rules(self._plugins.spec, name).skip:
+                is_skipped = streams.merge_stream_rules(self._plugins.spec, name).skip
+                if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
                     stream = await choose_stream(self._plugins, source, name, labels[name])
                     self._temporary.clear()
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
             chosen.append(stream)
         check_cursor_field(self._plugins, chosen)
+        await self._plugins.raise_held_alerts()
         for name in sorted({*job.stream_states, *unmatched} - {"", *names}):
-            chosen += await self._report_missing_stream(name, job.stream_states.get(name), configured=name in unmatched)
+            state = job.stream_states.get(name)
+            if name in unmatched and _is_required_stream(self._plugins, name):
+                reason = (
+                    f"the source no longer has it, but [streams] names it; {suggest_name(name, names)} {GONE_REMEDY}"
+                )
+                chosen.append(replace(_recall_stream(name, state), status="failed", error=reason))
+            else:
+                chosen += await self._report_missing_stream(name, state, configured=name in unmatched)
         return chosen
 
     async def _report_missing_stream(
@@ -183,6 +207,8 @@ class RunPlanner:
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""
         plan = await self._ask_source(source, plugins)
+        if not source.declares_fields:
+            await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
         if is_small_first_run(plugins, source):
             single = plugins.derive_plugins(replace(plugins.job, hints={**plugins.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
@@ -374,6 +400,11 @@ def _keep_published_settings(plugins: JobPlugins, stream: StreamPlan, before: St
         )
     command = plugins.format_run_command("--full-refresh", stream.name)
     raise Permanent(f"{change}; undo that in the source, or run `{command}` to collect it again", code="schema")
+
+
+def _is_required_stream(plugins: JobPlugins, name: str) -> bool:
+    """Only a table that is skipped, or that a pattern selects, may disappear."""
+    return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(plugins.spec, name).skip)
 
 
 def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:

@@ -19,7 +19,7 @@ from node.remote.buffer_calls import BUFFER_CALLS
 from node.remote.session_calls import SESSION_CALLS
 from sharding.ownership import Token
 from state.envelope import chunk_by_size
-from state.facts import Fields, StreamState
+from state.facts import BoundNames, Fields, StreamState
 
 MAX_CACHE_BYTES = 3 << 20
 """Maximum bytes of one value, and of all values in one request. Twice this still fits in a message between nodes."""
@@ -172,6 +172,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     covered: list[list[Any]] = []
     changes: ChangePosition | None = None
     dead_letters: dict[str, int] = {}
+    names: BoundNames | None = None
 
 
 class ReadComparedTask(Call[ComparedTask], name="diff.task"):

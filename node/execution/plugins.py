@@ -35,6 +35,7 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobKey
+from node.execution.binding import NameBinder
 from node.execution.change_rules import build_change_context, choose_change_modes, holds_mirror, locate_change_sink
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
@@ -176,7 +177,8 @@ class JobPlugins:
         self.secret_values: set[str] = set()
         self._first_connections: dict[str, connections.Connection] = {}
         self._first_secrets: dict[str, str] = {}
-        self.spec = decode_job_spec(job.spec)
+        self.spec = self._task_spec = decode_job_spec(job.spec)
+        self._binder: NameBinder | None = None
         if job.stream is not None or (b"{stream}" in job.spec and not job.legacy):
             self.spec = narrow_spec(self.spec, job.stream, host.registry)
         self.registry, self.process_host = host.registry, host
@@ -202,7 +204,26 @@ class JobPlugins:
         plugins = JobPlugins(job, self.process_host)
         plugins.secret_values, plugins.drain_job = self.secret_values, self.drain_job
         plugins._first_connections, plugins._first_secrets = self._first_connections, self._first_secrets
+        if plugins.key.task == self.key.task:  # a comparison derives the plugins of another task
+            plugins._binder = self.binder
         return plugins
+
+    @property
+    def binder(self) -> NameBinder:
+        """Binds the names of the task. A job shares it with the plugins that are derived from it."""
+        if self._binder is None:
+            command = self.format_run_command("--accept-new")
+            self._binder = NameBinder(self.job, self._task_spec, self.registry, self.warn, command)
+        return self._binder
+
+    async def raise_held_alerts(self) -> None:
+        """Alert about the tables and columns that were held back since the last call."""
+        for text in self.binder.take_alerts():
+            await self.raise_alert(text)
+
+    def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
+        """See `NameBinder.list_hidden_fields`."""
+        return self.binder.list_hidden_fields(self.stream_name or stream, passed, record)
 
     def has_outdated_credentials(self) -> bool:
         """Check whether a connection or a secret has changed since this job first read it."""
@@ -223,7 +244,7 @@ class JobPlugins:
 
     async def create_source(self) -> Source:
         if self.job.letters:
-            return ReplaySource(self.job.letters, self.job.letter_types, self.stream, has_tables=self._follows_log)
+            return ReplaySource(self.job.letters, self.job.letter_types, self.stream, has_tables=self.follows_log)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
@@ -257,7 +278,7 @@ class JobPlugins:
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
             self._refuse_own_tables(table)
-        if plugin_class.routes_changes and not self.job.legacy and self._follows_log:
+        if plugin_class.routes_changes and not self.job.legacy and self.follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
             sink = await plugin_class.create_change_sink(
                 lambda name: self._initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
@@ -280,7 +301,7 @@ class JobPlugins:
         return any(table["plugin"].startswith(BUFFER_PREFIX) for table in self.spec.sink)
 
     @property
-    def _follows_log(self) -> bool:
+    def follows_log(self) -> bool:
         """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
         return self.spec.mode == "incremental" and self.registry.get_source(self.source).captures_changes
 
@@ -387,7 +408,7 @@ class JobPlugins:
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.stream_name,
-            needs_schema=not sinks or any(sink.typed for sink in sinks),
+            needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample,
             generation=job.generation,
         )
 
@@ -406,10 +427,16 @@ class JobPlugins:
             token=self.job.token,
             batch_records=records,
             batch_bytes=size,
-            accepts_structs=structs and not (self.spec.transform or self.captures_changes) and self.job.since is None,
+            accepts_structs=structs
+            and not (self.spec.transform or self.captures_changes or self.binder.is_needed)
+            and self.job.since is None,
             accepts_columns=typed,
-            changes=build_change_context(self.job, self.spec, self.registry) if self.captures_changes else _NO_CHANGES,
+            changes=self._build_change_context() if self.captures_changes else _NO_CHANGES,
         )
+
+    def _build_change_context(self) -> ChangeContext:
+        changes = build_change_context(self.job, self.spec, self.registry)
+        return msgspec.structs.replace(changes, admit_table=self.binder.admit_table)
 
     @property
     def accepts_columns(self) -> bool:

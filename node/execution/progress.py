@@ -18,6 +18,7 @@ from node.execution.plugins import Cadence, JobPlugins
 from node.execution.records import list_cursor_values, list_first_records
 from state.facts import (
     STAGES,
+    BoundNames,
     Drops,
     Fields,
     StageTimes,
@@ -53,6 +54,7 @@ class ShardProgress:
             allowed=job.dead_budget,
             keep=plugins.spec.errors.dead_letters,
             secrets=plugins.secret_values,
+            list_hidden=plugins.list_hidden_fields,
         )
         self.counts = JobCounts()
         self.position: Position = job.resume
@@ -102,7 +104,7 @@ class ShardProgress:
         self._reached = batch.end
         if batch.rejected:
             self.letters.add_rejected_records(batch, step)
-        self.count_dropped_records(batch.dropped)
+        self.count_dropped_records(batch.dropped and self._plugins.binder.hide_examples(batch.dropped))
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
             if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
@@ -188,8 +190,11 @@ class ShardProgress:
             "streams": self._streams,
             "high": self.max_cursor,
             "letters": self._flush_letters(),
-            "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings()),
+            "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings(), names=self._get_names()),
         }
+
+    def _get_names(self) -> BoundNames | None:
+        return self._plugins.binder.found or None
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
@@ -217,7 +222,9 @@ class ShardProgress:
                 token=self._job.token,
                 attempt=self._job.attempt,
                 position=self.position,
-                counts=msgspec.structs.replace(self._live, written=self.counts.written, warnings=self._list_warnings()),
+                counts=msgspec.structs.replace(
+                    self._live, written=self.counts.written, warnings=self._list_warnings(), names=self._get_names()
+                ),
                 held=self._initial_records,
                 high=self.max_cursor,
                 letters=letters,

@@ -1,7 +1,7 @@
 """Gives lists of JSON values to the plugins that are not `typed`, and reads single values of batches in any form."""
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -89,6 +89,12 @@ def protect_verbatim_fields(inferred: Schema, steps: Sequence[tuple[type[Transfo
     floats = {field.name for field in inferred.fields if field.inferred and field.type == FLOAT64} & names
     fields = (replace(field, type=TEXT) if field.name in floats else field for field in inferred.fields)
     return Schema(tuple(fields), inferred.key)
+
+
+async def close_stream(stream: AsyncIterator[Batch]) -> None:
+    """Close the generator, so that it releases its files before its source shuts down."""
+    if isinstance(stream, AsyncGenerator):
+        await stream.aclose()
 
 
 def list_first_records(records: Sequence[Record], limit: int) -> Sequence[Record]:

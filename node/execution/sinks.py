@@ -123,7 +123,12 @@ class ShardSinks:
         spec, job = self._plugins.spec, self._plugins.job
         self.step = f"sink {spec.sink[index]['plugin']}"
         plugin = await self._plugins.create_sink(index)
-        earlier_rejects = DeadLetters(job.key.shard, allowed=job.dead_budget, secrets=self._plugins.secret_values)
+        earlier_rejects = DeadLetters(
+            job.key.shard,
+            allowed=job.dead_budget,
+            secrets=self._plugins.secret_values,
+            list_hidden=self._plugins.list_hidden_fields,
+        )
         self._sinks.append(ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects))
 
     async def _open_sink(self, index: int) -> None:

@@ -5,6 +5,8 @@ import functools
 import msgspec
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Transform
+from collect_node.plugin.data import list_batch_fields
+from node.execution.binding import SINK
 from node.execution.dead_letters import DeadLetters, RejectionTracker
 from node.execution.plugins import JobPlugins
 from node.execution.records import drop_stale_fields, to_json_batch
@@ -27,7 +29,7 @@ class ShardTransforms:
         self._plugins = plugins
         self._transforms: list[Transform] = []
         self.step = ""
-        self.needed = bool(plugins.spec.transform)
+        self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
 
     async def open(self) -> None:
         self._transforms = []
@@ -51,12 +53,34 @@ class ShardTransforms:
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
         passed = self._plugins.job.passed
+        binder = self._plugins.binder
+        stream = self._plugins.stream_name or batch.stream
+        binds = binder.is_needed and not self._plugins.job.letters and bool(batch.records or batch.schema.fields)
+        if binds:
+            binder.check_streams(batch.stream)
         dropped: list[Dropped] = []
+        result = batch
         for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
-            batch = self._apply_step(index, batch, letters)
-            dropped += batch.dropped
+            received = result
+            result = self._apply_step(index, received, letters)
+            if binds:  # only now, because the transform itself may have a more exact error
+                binder.bind_fields(stream, index, batch, received, self._transforms[index])
+            if result.rejected:
+                rejected = msgspec.structs.replace(received, rejected=result.rejected)
+                letters.add_rejected_records(rejected, self.step, 1 + index)
+            dropped += binder.hide_examples(result.dropped)
         self.step = ""
-        return msgspec.structs.replace(batch, rejected=(), dropped=dropped)
+        if binds:
+            binder.bind_fields(stream, SINK, batch, result, None)
+        return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
+
+    def list_step_fields(self, batch: Batch) -> list[list[str]]:
+        """List the fields that each transform gets from this batch, and at last those of the result."""
+        fields = []
+        for index, transform in enumerate(self._transforms):
+            fields.append(transform.list_received_fields(batch))
+            batch = self._apply_step(index, batch, DeadLetters("", secrets=set()))
+        return [*fields, list_batch_fields(batch)]
 
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
         self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
@@ -72,7 +96,4 @@ class ShardTransforms:
                 remaining = rejects.reject_record(error)
             else:
                 check_batch_type(result)
-                if result.rejected:
-                    rejected = msgspec.structs.replace(batch, rejected=result.rejected)
-                    letters.add_rejected_records(rejected, self.step, 1 + index)
                 return result if self._transforms[index].typed else drop_stale_fields(batch, result)

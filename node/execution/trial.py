@@ -20,7 +20,6 @@ from node.execution.change_rules import build_change_context
 from node.execution.change_transforms import create_transforms
 from node.execution.dead_letters import DeadLetters
 from node.execution.loop import JobControl
-from node.execution.pipeline import close_stream
 from node.execution.planning import (
     RunPlanner,
     collects_several_streams,
@@ -29,8 +28,9 @@ from node.execution.planning import (
     narrow_to_stream,
 )
 from node.execution.plugins import JobPlugins
-from node.execution.records import to_json_batch
+from node.execution.records import close_stream, to_json_batch
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
+from node.execution.shared_names import bind_shared_names
 from node.execution.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
 
@@ -106,7 +106,6 @@ async def read_sample(
         for each in result.selectors
         if each.tried and not each.hits
     ]
-    result.note = result.note or _describe_unused_types(result, plugins.spec)
     return result
 
 
@@ -133,6 +132,7 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
     preview, modes = await source.preview_changes(changes), ["upsert" if changes.mirrors else "append"]
     find_unmatched_patterns(plugins, [*preview.keys])
+    await bind_shared_names(plugins, [*preview.keys])
     result.shards, result.warnings = 1, preview.warnings
     result.streams = [
         StreamStatus(name=name, state="skipped")
@@ -155,6 +155,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     if not collects_several_streams(plugins, source):
         if wanted:
             raise Permanent("has a single stream; leave out --stream", code="options")
+        await bind_shared_names(plugins)
         narrowed = await narrow_to_only_stream(plugins, source)
         result.streams = [describe_stream_plan(narrowed.job.stream)] if narrowed.job.stream else []
         return [narrowed]
@@ -216,7 +217,7 @@ async def _fill_sample(
         context = CollectContext(
             request=request,
             shard=plan,
-            batch_records=max(max_records, 20),
+            batch_records=max(max_records, source.default_batch_records if plugins.binder.needs_sample else 20),
             changes=changes or ChangeContext(),
             is_preview=True,
         )
@@ -225,14 +226,14 @@ async def _fill_sample(
             stack.push_async_callback(close_stream, batches)
             async for batch in batches:
                 check_batch_type(batch)
-                letters = DeadLetters("", secrets=plugins.secret_values)
+                letters = DeadLetters("", secrets=plugins.secret_values, list_hidden=plugins.list_hidden_fields)
                 transformed = (
                     await transforms.transform_batch(batch, letters) if changes else transforms.apply(batch, letters)
                 )
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
                 letters.add_rejected_records(batch, "")
                 left_out.update(letter.reason for letter in letters.uncommitted)
-                for drop in (*batch.dropped, *transformed.dropped):
+                for drop in (*plugins.binder.hide_examples(batch.dropped), *transformed.dropped):
                     left_out[drop.reason] += drop.count
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
@@ -262,15 +263,6 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
             label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
             result.columns[label] = columns
-
-
-def _describe_unused_types(result: Sample, spec: TaskSpec) -> str:
-    """Point out the names in a sink's `types` that no field has. One of several streams need not have them all."""
-    named = [name for table in spec.sink if isinstance(types := table.get("types"), dict) for name in types]
-    unused = [name for name in named if name not in result.fields]
-    if not unused or not result.records or result.stream:
-        return ""
-    return f"The sink's `types` names {', '.join(map(repr, unused))}, which these records lack. Check the spelling."
 
 
 def _describe_texts(texts: Sequence[str]) -> str:

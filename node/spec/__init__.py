@@ -9,6 +9,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     rules        rules that involve several fields or the mesh
     plugins      checks plugin names, options, secrets and paths
     fields       checks that the transforms leave the fields that a sink needs
+    placeholders refuses placeholders that nothing fills in
     own_tables   finds a sink that would write into the tables of its source
     problems     collects the errors of a task; finds the fields in which two specs differ
     effective    decodes stored specs and applies later changes; says where a run starts

@@ -37,6 +37,7 @@ from node.spec.credentials import list_credential_warnings, refuse_url_credentia
 from node.spec.effective import SpecShape, has_placed_sides, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
+from node.spec.placeholders import has_placeholders
 from node.spec.plugins import KINDS, MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
@@ -103,6 +104,8 @@ class SpecCache(msgspec.Struct, frozen=True):
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
         source, hints = parsed[0], self.hints
+        if has_placeholders(source):
+            return None
         if self.shape.has_renames:
             source, old_spellings = to_stored_spelling(type(parsed[1]), source)
             hints = (*(spelling.format_hint("/source") for spelling in old_spellings[:MAX_HINTS]), *hints)

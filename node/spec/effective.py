@@ -51,6 +51,8 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
+_HIDING_OPTIONS = (b'"mask"', b'"drop"', b'"keep"')
+"""A task with one of them needs a record of the columns that its first run has found."""
 MAX_CACHED_SPECS = 256
 """Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
 MAX_CACHED_BYTES = 8192
@@ -96,6 +98,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
+        and not (spec.transform and any(option in text for option in _HIDING_OPTIONS))
         and b'"connection"' not in text
         and b"{stream}" not in text
         and b"{load_time}" not in text

@@ -8,7 +8,7 @@ from collect_node.schema.spec import PluginTable
 from node.spec.problems import SpecProblems, redact_value
 from plugins.option_decoding import decode_options
 
-FIELD_OPTIONS = ("key", "partition", "columns")
+FIELD_OPTIONS = ("key", "partition", "columns", "types")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""
 
 TransformStep = Callable[[str], str]
@@ -23,7 +23,7 @@ def build_step(plugin: type[Transform], table: PluginTable) -> TransformStep:
 
 def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str, problems: SpecProblems) -> None:
     """Report the fields that a sink needs and that no record has any more."""
-    for option, field in _list_needed_fields(sink):
+    for option, field in list_needed_fields(sink):
         try:
             _trace_field(steps, field)
         except LookupError as error:
@@ -35,10 +35,11 @@ def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str
             )
 
 
-def _list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
+def list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
+    """Yield each option of a sink that names a field, with that name."""
     for option in FIELD_OPTIONS:
         names = sink.get(option)
-        for name in names if isinstance(names, list) else ():
+        for name in names if isinstance(names, list | dict) else ():
             if isinstance(name, str):
                 yield option, (name.rpartition(":")[0] or name) if option == "partition" else name
 

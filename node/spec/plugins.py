@@ -26,6 +26,7 @@ from node.spec.connections import (
 )
 from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
+from node.spec.placeholders import check_placeholders
 from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
@@ -104,6 +105,7 @@ class PluginChecker:
         if plugin is None:
             return None
         given = {key: value for key, value in table.items() if key not in RESERVED_KEYS[role]}
+        check_placeholders(given, plugin.template_options, pointer, problems)
         try:
             options = decode_options(plugin.Options, given)
         except OptionErrors as error:

@@ -47,6 +47,7 @@ POLL_SECONDS, POLL_SHARE = 2.0, 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
+_NAMED_BUT_DROPPED = "the source no longer has it, but [streams] names it; if it is gone for good, set skip = true"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
 _HISTORY_FIELDS = (Field(TABLE, TEXT), Field(SEQUENCE, INT64))
 
@@ -92,9 +93,13 @@ class LogFollower:
             async for final in windows:
                 for batch in self._flush_window(final=final):
                     yield batch
-        if stopped := {
-            name: state.reason for name, state in self._position.tables.items() if state.status == "stopped"
-        }:
+        tables = self._position.tables
+        stopped = {name: state.reason for name, state in tables.items() if state.status == "stopped"}
+        for name in sorted(self._task.named_tables & tables.keys()):
+            if tables[name].status == "dropped":
+                near = find_nearest_name(name, self._listed - {name})
+                stopped[name] = _NAMED_BUT_DROPPED + (f"; or is it now called {near}?" if near else "")
+        if stopped:
             raise Permanent("; ".join(f"table {name} is stopped: {why}" for name, why in stopped.items()), code="table")
 
     async def _read_windows(self) -> AsyncGenerator[bool, None]:
@@ -343,7 +348,9 @@ class LogFollower:
                 raise Permanent(f"has no table {name!r}, which [streams] names; {hint}", code="options")
 
     def _selects_table(self, name: str) -> bool:
-        return self._source.selects_table(name) and not self._task.get_rules(name).skip
+        if not self._source.selects_table(name) or self._task.get_rules(name).skip:
+            return False
+        return self._task.admit_table(name, is_first_look=self._is_first, is_followed=name in self._position.tables)
 
     async def _update_table(self, name: str, info: TableInfo, load: str) -> None:
         rules, is_new = self._task.get_rules(name), name not in self._position.tables

@@ -52,6 +52,7 @@ class ClickHouseSourceOptions(ClickHouseOptions, kw_only=True):
 class ClickHouseSource(Source[ClickHouseSourceOptions]):
     """Tables and views of ClickHouse. Tested against its engine (chdb), not against a server."""
 
+    declares_fields = True
     operational_options = frozenset({"password", "timeout"})
     stream_options = ("table",)
     columnar = counted_positions = True

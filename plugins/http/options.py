@@ -24,7 +24,13 @@ from plugins.formats import check_layouts
 from plugins.http.answer import ResponseRule, check_selector
 from plugins.http.body import BodyFormat
 from plugins.http.sign_in import Auth
-from plugins.http.template import PAGING_PLACEHOLDERS, find_misspelling, find_placeholders, find_unknown_formats
+from plugins.http.template import (
+    PAGING_PLACEHOLDERS,
+    find_misspelling,
+    find_placeholders,
+    find_unknown_formats,
+    find_unknown_placeholder,
+)
 
 MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
@@ -267,5 +273,7 @@ def check_url_template(template: str) -> None:
         url = URL()
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
+    if fault := find_unknown_placeholder(template):
+        raise InvalidOption("url", fault, remedy="write the value itself; for a literal brace, write %7B or %7D")
     if url is not None and (url.user is not None or url.password is not None):
         raise InvalidOption("url", "contains a user name or password", remedy='use auth = {type = "basic", …}')

@@ -97,6 +97,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
     """Posts the records to a URL, signed and in batches. The receiver may get some of them again after a failure."""
 
     modes = frozenset({"append", "upsert"})
+    template_options = frozenset({"url"})
     needs_commit = True
     """Asks for a commit after each batch."""
 

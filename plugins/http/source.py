@@ -61,6 +61,7 @@ class HttpSource(Source[HttpOptions]):
     modes = frozenset({"full", "incremental", "range"})
     sharded = False
     limits_own_rate = True
+    template_options = frozenset({"url"})
     operational_options = frozenset({"response_actions", "auth", "cache", "headers", "max_bytes", "timeout"})
 
     @staticmethod

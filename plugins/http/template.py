@@ -27,7 +27,9 @@ TemplateValues = Mapping[str, Any]
 _PLACEHOLDER = re.compile(
     r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until)(?::([^{}]+))?\}"
 )
-_LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][A-Za-z_.]*)(?::[^{}]*)?\}")
+_LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][\w.]*)(?::[^{}]*)?\}")
+_URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
+"""The group is a parameter with braces of its own, such as a GraphQL query."""
 
 
 def find_placeholders(template: Any) -> dict[str, str | None]:
@@ -54,6 +56,12 @@ def find_misspelling(template: Any) -> str | None:
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
+
+
+def find_unknown_placeholder(url: str) -> str | None:
+    """Describe a text in a URL that looks like a placeholder but is not one. Returns None if there is none."""
+    parts = [match[0] for match in _URL_PLACEHOLDER.finditer(url) if not match[1]]
+    return find_misspelling(parts)
 
 
 def render_template(template: Any, values: TemplateValues) -> Any:

@@ -28,6 +28,7 @@ def _split_path(path: str) -> tuple[str, str]:
 class LakeSource(Source[OptionsT]):
     """A subclass sets `table_class`. A position is the version, the index of a file, and the rows read of that file."""
 
+    declares_fields = True
     table_class: ClassVar[type[LakeTable[Any]]]
     columnar = counted_positions = True
 

@@ -112,6 +112,10 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             for name in [self.only_table] if self.only_table else plain:
                 await self._mongo.require_collection(name)
 
+    async def list_all_streams(self) -> list[str]:
+        with translate_mongo_errors(self.options):
+            return [collection.name for collection in await self._mongo.list_collections()]
+
     async def measure_retention(self) -> float | None:
         """Return the time that the oplog covers now. The user needs the right to read it."""
         with translate_mongo_errors(self.options):

@@ -74,6 +74,7 @@ OptionsT = TypeVar("OptionsT", bound=SqlChangesOptions)
 class SqlChangeSource(ChangeSource[OptionsT]):
     """Reads the tables of a database whose log a subclass follows."""
 
+    declares_fields = True
     stream_options = ("stream", "table")
     operational_options = OPERATIONAL_OPTIONS | {"idle_timeout"}
 
@@ -122,6 +123,10 @@ class SqlChangeSource(ChangeSource[OptionsT]):
             with contextlib.suppress(Permanent):  # they belong to another user
                 own = {name for (name,) in await db.fetch_rows(written, self._task)}
         return [name for name in names if self.selects_table(name) and name not in own]
+
+    async def list_all_streams(self) -> list[str]:
+        async with self.borrow_connection() as db:
+            return [*await db.list_tables(self.options.schema)]
 
     async def require_named_tables(self, db: Database) -> None:
         """Raise Permanent if the options name a table that does not exist."""

@@ -38,7 +38,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
-from plugins.snapshots import SnapshotOption, read_shard, wants_snapshot
+from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql import consistency, relation
 from plugins.sql.batches import BatchReader
 from plugins.sql.choice import is_natively_ordered
@@ -115,6 +115,7 @@ class SqlSourceOptions(SqlOptions):
 class SqlSource(Source[SqlSourceOptions]):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
+    declares_fields = True
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS | {"snapshot"}
     default_batch_records = 500  # more do not fit into the cache of a core
@@ -176,6 +177,9 @@ class SqlSource(Source[SqlSourceOptions]):
             raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
         return names
 
+    async def list_all_streams(self) -> list[str]:
+        return [*await (await self._ensure_connected()).list_tables(self.options.schema)]
+
     async def list_omissions(self) -> list[str]:
         if not self.options.is_whole_schema or self.options.schema != "public":
             return []
@@ -203,10 +207,11 @@ class SqlSource(Source[SqlSourceOptions]):
         for table in relations:
             irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
+            columns = hash_columns([*table.columns]) if request.mode == "full" else ""
             label = f"-{_make_table_label(table.name)}" if combined else ""
             for plan in await self._plan_relation(adapted, request, bound, len(relations)):
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
-                plans.append(msgspec.structs.replace(plan, key=key))
+                plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
         return plans
 
     async def _plan_relation(
@@ -260,6 +265,7 @@ class SqlSource(Source[SqlSourceOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context)
+        require_planned_columns(context.shard, table.name, [*table.columns])
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         db, stream = await self._ensure_connected(), self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)

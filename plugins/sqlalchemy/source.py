@@ -35,6 +35,7 @@ class SqlAlchemySourceOptions(SqlAlchemyOptions, kw_only=True):
 class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
     """Tables and views of other SQL databases, through SQLAlchemy. Tested with Firebird."""
 
+    declares_fields = True
     modes = frozenset({"full", "incremental"})
     operational_options = frozenset({"password", "timeout"})
     stream_options = ("table",)

@@ -8,8 +8,8 @@ for each set, and values are converted column by column.
 """
 
 import contextlib
-import difflib
 import functools
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, Annotated, Any
@@ -30,6 +30,7 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
+from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -66,6 +67,9 @@ from plugins.transforms.operations import (
 if TYPE_CHECKING:
     import pyarrow as pa
 
+_RUN_VALUES = ("{load_time}", "{run}")
+_PLACEHOLDER = re.compile(r"\$?\{[A-Za-z_][\w.]*\}")
+
 
 class FieldsOptions(PluginOptions, kw_only=True):
     flatten: Annotated[
@@ -80,8 +84,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
         str | list[str],
         about(
             'Which records to keep: a field, one of `=`, `!=`, `<`, `<=`, `>`, `>=`, and a value. `email != ""` keeps '
-            "those that have an email. In a list, all conditions must hold.",
-            ["price >= 10", "country = DE"],
+            "those that have an email. Put a text in double quotes. In a list, all conditions must hold.",
+            ["price >= 10", 'country = "DE"'],
         ),
     ] = []
     keep: Annotated[list[str], about("Drop all other fields.", ["id", "price"])] = []
@@ -123,6 +127,14 @@ class FieldsOptions(PluginOptions, kw_only=True):
             {"shop": "berlin", "_loaded_at": "{load_time}"},
         ),
     ] = {}
+    optional: Annotated[
+        list[str],
+        about(
+            "Fields that the source may lack, for example because few records have them. Any other name without a "
+            "match stops the run.",
+            ["middle_name"],
+        ),
+    ] = []
     stream: Annotated[str, about("Change only the records of this stream, such as a table.", "orders")] = ""
 
     def __post_init__(self) -> None:
@@ -130,6 +142,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         if self.keep and self.drop:
             raise InvalidOption("drop", "has no meaning next to keep", remedy="remove one of them")
         self._check_new_names()
+        self._check_constants()
         for option in ("keep", "rename", "types", "mask"):
             for name in getattr(self, option):
                 self._check_old_name(option, name)
@@ -171,6 +184,28 @@ class FieldsOptions(PluginOptions, kw_only=True):
             raise LookupError(f"a transform renames to {new_name!r}" if new_name else "a transform drops")
         return name
 
+    def describe_names(self) -> TransformNames:
+        """See `Transform.describe_names`."""
+        uses = [("where", compile_condition(text).field) for text in self.conditions]
+        uses += [
+            (option, name) for option in ("mask", "drop", "keep", "rename", "types") for name in getattr(self, option)
+        ]
+        outputs = [new_name for _, name in uses if (new_name := self.get_new_name(name))]
+        return TransformNames(
+            stream=self.stream,
+            uses=uses,
+            optional=self.optional,
+            outputs=[*outputs, *self.set],
+            hides=bool(self.mask or self.drop or self.keep),
+        )
+
+    def trace_visible_field(self, name: str) -> str:
+        """See `Transform.trace_visible_field`. A field is hidden as a whole if a name leads into it."""
+        paths = [*self.mask, *self.drop, *self.rename]
+        if name in self.mask or any(name in iter_outer_names(path, self.flatten) for path in paths):
+            return ""
+        return self.get_new_name(name) or ""
+
     def trace_key(self, stream: str, name: str, source_type: Type) -> str:
         """Return the new name of a column of the primary key; see `Transform.trace_key`."""
         if self.stream not in ("", stream):
@@ -198,6 +233,12 @@ class FieldsOptions(PluginOptions, kw_only=True):
         except ValueError as error:
             raise InvalidOption("types", str(error), key=name) from None
 
+    def _check_constants(self) -> None:
+        for name, value in self.set.items():
+            if isinstance(value, str) and value not in _RUN_VALUES and (match := _PLACEHOLDER.search(value)):
+                allowed = "{load_time} or {run}, as the whole value"
+                raise InvalidOption("set", f"the placeholder {match[0]} is not filled in", allowed=allowed, key=name)
+
     def _check_new_names(self) -> None:
         taken = {*self.set}
         for old, new in self.rename.items():
@@ -221,6 +262,9 @@ class FieldsTransform(Transform[FieldsOptions]):
     """Renames, drops, converts and masks fields, and filters records."""
 
     typed = True
+    operational_options = frozenset({"optional"})
+    describe_names = staticmethod(FieldsOptions.describe_names)
+    trace_visible_field = staticmethod(FieldsOptions.trace_visible_field)
     source_field = staticmethod(FieldsOptions.source_field)
     trace_key = staticmethod(FieldsOptions.trace_key)
     list_verbatim_fields = staticmethod(FieldsOptions.list_verbatim_fields)
@@ -255,8 +299,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
-        if self._hidden_names and not self.options.flatten:
-            self._refuse_misspelt_names(batch)
+        self._refuse_compared_fields(batch)
+        self._refuse_other_types(batch)
         if isinstance(batch.records, Columns) and not self.options.flatten:
             from plugins.transforms.columns import ERRORS
 
@@ -266,25 +310,40 @@ class FieldsTransform(Transform[FieldsOptions]):
                     return replace(batch, records=Columns(table), schema=schema)
         return self._change_records(batch)
 
-    def _refuse_misspelt_names(self, batch: Batch) -> None:
-        """Raise Permanent if a name in `mask` or `drop` narrowly misses a field, which would reach the sink as it is.
+    def list_received_fields(self, batch: Batch) -> list[str]:
+        """Also list the fields within objects, which `flatten` and `where` reach."""
+        separator = self.options.flatten
+        fields = list_batch_fields(batch)
+        if not (separator or any("." in condition.field for condition in self._conditions)):
+            return fields
+        schema = flatten_schema(batch.schema, separator or ".")
+        records = self._flatten_records(batch, schema, {}, separator or ".")
+        nested = list_batch_fields(replace(batch, records=[*records.values()], schema=schema))
+        if not separator:
+            return [*dict.fromkeys([*fields, *nested])]
+        return nested
 
-        Only a declared schema proves that a field does not exist. Otherwise the names must differ in case alone.
-        """
-        records, fields = batch.records, batch.schema.index_fields()
-        first = records.table.column_names if isinstance(records, Columns) else next(iter(records), ())
-        present = {*fields, *first}
-        is_declared = any(not field.inferred for field in fields.values())
-        for name in sorted(self._hidden_names - present):
-            for other in sorted(present - self._hidden_names):
-                is_close = name.casefold() == other.casefold() or (is_declared and _is_misspelt(name, other))
-                if is_close and self.options.get_new_name(other) is not None:
-                    option = "mask" if name in self.options.mask else "drop"
-                    raise Permanent(
-                        f"{option} names {name!r}, but the field is called {other!r}; correct the name. If {name!r} "
-                        "is a field of other streams, move the transform to their [streams.NAME]",
-                        code="options",
-                    )
+    def _refuse_compared_fields(self, batch: Batch) -> None:
+        """Raise Permanent if a word without quotes in `where` is probably meant as a field."""
+        if not (conditions := [condition for condition in self._conditions if condition.word]):
+            return
+        names = {name.casefold() for name in self.list_received_fields(batch)}
+        for condition in conditions:
+            word = condition.word
+            if not names.isdisjoint((word.casefold(), word.casefold().partition("-")[0])):
+                message = f"where cannot compare two fields, {condition.field} and {word}"
+                raise Permanent(f'{message}; if you mean the text, write "{word}"', code="options")
+
+    def _refuse_other_types(self, batch: Batch) -> None:
+        """Raise Permanent if `where` compares a number or a date with something else, which no record would match."""
+        for condition in self._conditions:
+            field = batch.schema.index_fields().get(condition.field)
+            if field and not (self.context.legacy or condition.suits_type(field.type.kind, is_inferred=field.inferred)):
+                raise Permanent(
+                    f"where cannot compare {field.name}, which has the type {field.type.kind}, with "
+                    f"{condition.value!r}; write a number as 12.5, and a date as 2024-01-31 or 2024-01-31T10:00:00Z",
+                    code="options",
+                )
 
     # ---- columns
 
@@ -318,7 +377,11 @@ class FieldsTransform(Transform[FieldsOptions]):
     def _change_records(self, batch: Batch) -> Batch:
         options, records, errors = self.options, list(batch.records), dict[int, str]()
         schema = flatten_schema(batch.schema, options.flatten) if options.flatten else batch.schema
-        inputs = self._flatten_records(batch, schema, errors) if options.flatten else dict(enumerate(records))
+        inputs = (
+            self._flatten_records(batch, schema, errors, options.flatten)
+            if options.flatten
+            else dict(enumerate(records))
+        )
         for name in self._nested_names:
             refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
         declared, seen = schema.index_fields(), inputs.values()
@@ -339,8 +402,9 @@ class FieldsTransform(Transform[FieldsOptions]):
             schema=self._map_schema(schema, chain.from_iterable(seen)),
         )
 
-    def _flatten_records(self, batch: Batch, flat: Schema, errors: dict[int, str]) -> dict[int, Record]:
-        separator, kept, flattened = self.options.flatten, flat.index_fields(), {}
+    def _flatten_records(self, batch: Batch, flat: Schema, errors: dict[int, str], separator: str) -> dict[int, Record]:
+        kept = flat.index_fields()
+        flattened = {}
         declared = {} if self.context.legacy else {field.name: field.type for field in batch.schema.fields}
         has_structs = any(kind.kind == "struct" for kind in declared.values())
         for number, record in enumerate(batch.records):
@@ -438,16 +502,6 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _get_new_type(self, name: str) -> Type:
         return TEXT if name in self.options.mask else parse_type(self.options.types[name])
-
-
-@functools.lru_cache(maxsize=4096)
-def _is_misspelt(name: str, other: str) -> bool:
-    """Tell whether two names differ by a slip of the keyboard. `phone1` and `phone2` do not."""
-    name, other = name.casefold(), other.casefold()
-    if [*filter(str.isdigit, name)] != [*filter(str.isdigit, other)]:
-        return False
-    swapped = (name[:at] + name[at + 1] + name[at] + name[at + 2 :] for at in range(len(name) - 1))
-    return other in swapped or difflib.SequenceMatcher(None, name, other).ratio() > 0.88
 
 
 def _list_values(records: Iterable[Record], name: str) -> list[Any]:

@@ -18,6 +18,7 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
+from collect_node.plugin.data import TransformNames
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.values import to_json_value
@@ -30,8 +31,8 @@ class SchemaOptions(PluginOptions, kw_only=True):
     new_fields: Annotated[
         Literal["evolve", "discard", "freeze"],
         about(
-            "What becomes of fields that are new. `evolve`: they go to the sinks. `discard`: they are left out. "
-            "`freeze`: the run fails.",
+            "What becomes of fields that are new. `evolve`: they go to the sinks, even if the task masks a field. "
+            "`discard`: they are left out. `freeze`: the run fails.",
             "freeze",
         ),
     ]
@@ -62,6 +63,20 @@ class SchemaTransform(Transform[SchemaOptions]):
     def trace_key(options: SchemaOptions, stream: str, field: str, _: Type, /) -> str:
         discards = options.new_fields == "discard" and options.stream in ("", stream)
         return "" if discards and options.fields and field not in options.fields else field
+
+    @staticmethod
+    def describe_names(options: SchemaOptions, /) -> TransformNames:
+        return TransformNames(
+            stream=options.stream,
+            uses=[("required", name) for name in options.required],
+            optional=[name for name in options.fields if name not in options.required],
+            outputs=options.fields,
+            accepts_new_fields=options.new_fields == "evolve",
+        )
+
+    @staticmethod
+    def trace_visible_field(options: SchemaOptions, field: str, /) -> str:  # noqa: ARG004 -- the contract's
+        return field
 
     def apply(self, batch: Batch) -> Batch:
         options, stream = self.options, batch.stream
@@ -135,9 +150,18 @@ def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
             reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
             example = values[0] if isinstance(values[0], str) else to_text(to_json_value(values[0]))
             dropped.append(Dropped(reason, count, str(example), expected=True))
-    records: Sequence[Record] = (
-        Columns(given.table.drop_columns(list(new)))
-        if isinstance(given, Columns)
-        else [{name: value for name, value in record.items() if name not in new} for record in given]
-    )
-    return msgspec.structs.replace(batch, records=records, dropped=dropped)
+    return msgspec.structs.replace(remove_fields(batch, new), dropped=dropped)
+
+
+def remove_fields(batch: Batch, names: Collection[str]) -> Batch:
+    """Return the batch without these fields, in its records and in its schema. The given records stay as they are."""
+    given = batch.records
+    records: Sequence[Record]
+    if isinstance(given, Columns):
+        records = Columns(given.table.drop_columns([name for name in given.table.column_names if name in names]))
+    else:
+        records = [{name: value for name, value in record.items() if name not in names} for record in given]
+    schema = batch.schema
+    fields = tuple(field for field in schema.fields if field.name not in names)
+    key = () if any(name in names for name in schema.key) else schema.key
+    return msgspec.structs.replace(batch, records=records, schema=Schema(fields, key))

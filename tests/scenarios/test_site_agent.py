@@ -230,3 +230,23 @@ async def test_schemas_files_and_programs_take_commands(tmp_path: Path) -> None:
 
         await wait_until(is_refreshed, "the stream is collected again")
         assert run_sql(copy, "SELECT card FROM sales WHERE id = 1") == [("card-of-customer-1",)]
+
+
+async def test_a_site_holds_back_a_new_column_until_the_main_mesh_accepts_it(tmp_path: Path) -> None:
+    async with start_site_mesh(tmp_path) as mesh:
+        site = await mesh.start_site("rome", connections={"till": "sqlite:till.db"})
+        add_sale(site, 1)
+        mask = {"plugin": "fields", "mask": {"card": "redact"}}
+        await mesh.client.submit_task(build_task("sales", transform=[mask]))
+        await wait_for_copy(mesh, site, "sales", "id, '***'")
+        run_sql(site.root / "till.db", "ALTER TABLE sales ADD note TEXT DEFAULT 'new'")
+        run_sql(site.root / "till.db", "INSERT INTO sales VALUES (2, 'card', 'new')")
+        await mesh.client.control_task("sales", "run")
+        await wait_for_copy(mesh, site, "sales", "id, '***'")
+        await mesh.wait_for_report("rome", "sales", lambda seen: "held back (1)" in str(seen.warnings))
+        await mesh.client.control_task("sales", "run", {"accept_new": True})
+
+        async def has_note() -> bool:
+            return "new" in str(run_sql(mesh.main.root / "warehouse.db", "SELECT * FROM sales"))
+
+        await wait_until(has_note, "the accepted column arrives")

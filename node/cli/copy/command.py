@@ -37,6 +37,7 @@ def copy_data(
     follow: Annotated[Flag, Parameter(help="Keep applying the changes of a database, until Ctrl-C.")] = False,
     keep_slot: Annotated[Flag, Parameter(help="With --follow: keep the replication slot for the next call.")] = False,
     full_refresh: Annotated[Flag, Parameter(help="Start from the beginning, and replace the earlier copy.")] = False,
+    accept_new: Annotated[Flag, Parameter(help="Copy the new tables and columns that a mask holds back.")] = False,
     save: Annotated[Path | None, Parameter(help="Copy nothing, but write this task file for a mesh.")] = None,
     yes: Yes = False,
     output: Annotated[
@@ -75,7 +76,7 @@ def copy_data(
         return OK
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
-    code = session.run_copies(arguments, result, yes=yes, full_refresh=full_refresh)
+    code = session.run_copies(arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new)
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
         print_result(result, [], "json")

@@ -29,13 +29,16 @@ from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED, have_steps_failed
 from node.cli.failures import UsageError
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.inspection import InspectedSink, InspectedStream
 from node.execution.roots import FolderRoots
 from node.files import CannotStart
 from node.problems import Refused
+from node.services.tasks.control import explain_acceptance
 from node.services.tasks.store import name_run
+from node.spec.streams import bind_transform, list_all_transforms
 from plugins.registry import Registry
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.storage.durable import replace_file
@@ -73,6 +76,11 @@ class Copier:
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
         self._is_replayable, self._compares_runs = source.replayable, source.compares_runs and job.spool is None
+        self._hides_fields = any(
+            plugin.describe_names(bound).hides
+            for plugin, bound in (bind_transform(registry, table) for table in list_all_transforms(job.task.spec))
+        )
+        """Such a copy keeps its state, so that the next call knows which tables and columns are new."""
         self._streams: list[InspectedStream] = []
         self._new_folders: dict[Path, Path] = {}
         """Output folders that did not exist before this call -> their nearest parent that did."""
@@ -116,7 +124,7 @@ class Copier:
             self.result.warnings.append(RESUMED_WARNING)
         self._keeps_state = self._job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
         self._is_abandoned = bool(code) and not self._keeps_state
-        self._keeps_state |= self._compares_runs and (had_state or not code)
+        self._keeps_state |= (self._compares_runs or self._hides_fields) and (had_state or not code)
         self._run = self._run if code else ""
         self._finish_run(task, code)
 
@@ -166,13 +174,15 @@ class Copier:
         )
         if reader is None or self._options.full_refresh or is_edited or not all(map(self._is_own, written)):
             await self._start_over()
+        elif self._options.accept_new and collect_bound_names(reader.live_task).held:
+            await (self._start_run() if job.adds_records else self._start_over())
         elif (task := reader.describe_task()).state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
         elif self._compares_runs and task.state in TERMINAL and not _can_continue(reader):
             await self._start_run()
-        elif is_changed or (task.state in TERMINAL and not (task.run and task.run.error)):
+        elif is_changed or (task.state in TERMINAL and not self._retries_run(reader)):
             if task.state not in TERMINAL and not job.is_piped:
                 self.result.warnings.append("the source has changed since the interruption, so the copy started over")
             await self._start_over()
@@ -188,6 +198,20 @@ class Copier:
         if request := self._node.open_task().live_task.find_next_request():
             commands += [AbandonRun(request.run), RetryRun(self._name_run("retry"), request.run)]
         await self._node.write_commands(commands)
+
+    def _retries_run(self, reader: TaskReader) -> bool:
+        """Check whether the last run has failed, and its state was kept so that this call continues it."""
+        run = reader.describe_task().run
+        return _can_continue(reader) if self._hides_fields else bool(run and run.error)
+
+    def _accept_new_names(self, run: StartRun) -> StartRun:
+        """With --accept-new, let the run copy what earlier calls have held back."""
+        if not self._options.accept_new:
+            return run
+        reader = self._node.open_task()
+        run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held)
+        self.result.warnings += explain_acceptance(run, reader)
+        return run
 
     def _retries_steps(self) -> bool:
         """Check whether only the steps are repeated. An incremental copy loads what is new first."""
@@ -232,7 +256,7 @@ class Copier:
             upserts = any(sink.table.get("mode") == "upsert" for sink in self._list_sinks())
             self.result.overlaps |= upserts and self._job.task.spec.incremental is not None
             run = StartRun(self._name_run("run"), streams=tuple(refreshed or ()))
-            await self._node.write_commands([*self._abandon_open_run(), run])
+            await self._node.write_commands([*self._abandon_open_run(), self._accept_new_names(run)])
 
     async def _start_over(self) -> None:
         """Start a run from the beginning of the source. It replaces the destinations, unless it upserts or appends."""
@@ -252,7 +276,7 @@ class Copier:
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, generation=generation - current, protocol=node.core.protocol)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
-        await node.write_commands([*self._abandon_open_run(), spec, run])
+        await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 
     def _confirm_sinks(self, *, replaces: bool) -> None:
         foreign, forgotten = [], []
@@ -331,7 +355,8 @@ class Copier:
             self.result.dead_letters_file = str(job.folder / "dead-letters.jsonl")
         else:
             (job.folder / "dead-letters.jsonl").unlink(missing_ok=True)
-        self.result.warnings += self._node.alerts
+        reported = task.run.warnings if task.run else ()
+        self.result.warnings += [text for text in self._node.alerts if text not in reported]
         if code == STEP_FAILED:
             raise CopyFailed(f"{task.last_error}; the same command runs the steps again", code)
         if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):

@@ -50,6 +50,7 @@ class CopyOptions:
     confirm: Callable[[str], None]
     full_refresh: bool
     shows_progress: bool
+    accept_new: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

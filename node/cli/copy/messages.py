@@ -19,6 +19,7 @@ _REWRITES = [
     (r"\. To [^.`]*, run `collect [^`]*--accept-sink`", ""),
     (r"run `collect [^`]*--full-refresh[^`]*`", "repeat the command with --full-refresh"),
     (r"`collect [^`]*--full-refresh[^`]*`", "--full-refresh"),
+    (r"run `collect [^`]*--accept-new`", "repeat the command with --accept-new"),
     (r"`collect (task )?retry[^`]*`", "the same command"),
     (r"; the root is .* of the node that you submit to", ""),
     (r"there is no such file in the root '\w+'", "there is no such file"),

@@ -46,7 +46,9 @@ from state.storage.log import LogDamaged, UnreadableStorage
 MAX_PROMPTS = 3
 
 
-def run_copies(arguments: CopyArguments, result: CopyResult, *, yes: bool, full_refresh: bool) -> int:
+def run_copies(
+    arguments: CopyArguments, result: CopyResult, *, yes: bool, full_refresh: bool, accept_new: bool = False
+) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
@@ -55,6 +57,7 @@ def run_copies(arguments: CopyArguments, result: CopyResult, *, yes: bool, full_
     options = CopyOptions(
         confirm=functools.partial(_confirm_replacement, yes=yes),
         full_refresh=full_refresh,
+        accept_new=accept_new,
         shows_progress=sys.stderr.isatty(),
     )
     code = OK

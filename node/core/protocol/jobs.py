@@ -14,7 +14,7 @@ from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
-from state.facts import Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
+from state.facts import BoundNames, Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
 UNLEASED_KINDS = ("try", "erase", "inspect", "release", "measure", "receive", "serve")
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
@@ -109,6 +109,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     the latter too.
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
+    `names`: what earlier runs have bound and found, and what the user has accepted.
     """
 
     key: JobKey
@@ -152,6 +153,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     as_caller: bool = False
     site: str = ""
     sink_nodes: tuple[str, ...] = ()
+    names: BoundNames | None = None
 
     @property
     def sink_run(self) -> str:
@@ -228,6 +230,7 @@ class JobCounts(msgspec.Struct, array_like=True):
     changed: Drops = {}
     schema_changes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    names: BoundNames | None = None
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
@@ -236,6 +239,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
     `digest`: identifies the dead letter instead of its position, if a retry would split the source into different
     batches. `types`: what the JSON form of the record does not show; see `node.execution.letter_types`.
+    `hidden`: see `LetterFact`.
     """
 
     shard: str
@@ -247,6 +251,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     record: Any
     digest: str = ""
     types: str = ""
+    hidden: list[str] | None = None
 
 
 class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -5,6 +5,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `steward`: decides what to do next for each slot and task of this node, and hands slots over
 - `state`: what the parts of a steward share: slots, live tasks, timers, facts to write
 - `task`, `run`, `shards`: a live task, its current run, and the run's shards
+- `bound_names`: the tables and columns that runs have found, and those that are held back
 - `streams`, `stream_state`: when each of several streams is published; its cursor and state
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries

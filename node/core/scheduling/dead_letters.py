@@ -11,11 +11,12 @@ from node.core.protocol.jobs import DeadLetter
 from state import merge
 from state.entries import TaskFacts
 from state.envelope import chunk_by_size
-from state.facts import LetterFact, split_shard_key
+from state.facts import HIDDEN_VALUE, WHOLE_RECORD, LetterFact, split_shard_key
 from state.merge import RunRequest
 
 MAX_LETTER_BYTES = 256 << 10
 """Approximate bytes of dead letters in one fact. A larger record is cut to the beginning of its JSON."""
+AFTER_ALL_TRANSFORMS = 1 << 16
 
 
 def derive_letter_id(run: str, shard: str, position: object) -> str:
@@ -39,6 +40,7 @@ def build_letter_facts(run: str, reported: Iterable[DeadLetter], attempt: int, a
             record=letter.record,
             attempts=attempt,
             types=letter.types,
+            hidden=letter.hidden,
         )
         for letter in reported
     ]
@@ -57,8 +59,35 @@ def _truncate_record(letter: LetterFact) -> LetterFact:
     record = msgspec.json.encode(letter.record)
     if len(record) <= MAX_LETTER_BYTES:
         return letter
+    hidden = letter.hidden and ["truncated"]
     head = record[: MAX_LETTER_BYTES // 4].decode(errors="replace")
-    return msgspec.structs.replace(letter, record={"truncated": head, "bytes": len(record)}, types="")
+    return msgspec.structs.replace(letter, record={"truncated": head, "bytes": len(record)}, types="", hidden=hidden)
+
+
+def hide_record(letter: LetterFact) -> Any:
+    """Return the record of a dead letter as it is shown: without the values that the task hides."""
+    if not letter.hidden:
+        return letter.record
+    if WHOLE_RECORD in letter.hidden or not isinstance(letter.record, dict):
+        return HIDDEN_VALUE
+    return {name: HIDDEN_VALUE if name in letter.hidden else value for name, value in letter.record.items()}
+
+
+def hide_position(letter: LetterFact) -> Any:
+    """Return the position as it is shown. That of a batch may be the key of a row, which the task may hide."""
+    if letter.hidden is None or not isinstance(letter.position, list | tuple):
+        return letter.position
+    return [None, *letter.position[1:]]
+
+
+def restore_hidden_values(letter: LetterFact, edited: Any) -> Any:
+    """Return a record that a user has sent back, with the stored values where it still has `HIDDEN_VALUE`."""
+    if not letter.hidden:
+        return edited
+    if not (isinstance(edited, dict) and isinstance(letter.record, dict)):
+        return letter.record if edited == HIDDEN_VALUE else edited
+    unchanged = [name for name in letter.hidden if edited.get(name) == HIDDEN_VALUE and name in letter.record]
+    return edited | {name: letter.record[name] for name in unchanged}
 
 
 def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
@@ -124,9 +153,12 @@ def count_passed_transforms(request: RunRequest, facts: TaskFacts) -> tuple[int,
     """Count, for each dead letter of a replay, how many transforms have changed its record already.
 
     The second part of a position is the number of the step that set the record aside: the source is 0, the first
-    transform 1. If there are no transforms, the first sink is 1.
+    transform 1. A record that a sink has refused has passed them all, also those of its table.
     """
-    steps = {letter.id: _parse_step_number(letter.position) for _, letter in merge.list_dead_letters(facts)}
+    steps = {
+        letter.id: AFTER_ALL_TRANSFORMS if letter.step.startswith("sink ") else _parse_step_number(letter.position)
+        for _, letter in merge.list_dead_letters(facts)
+    }
     return tuple(max(0, steps.get(item.get("id", ""), 0) - 1) for item in request.letters)
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import ordering
 from node.core.forecast.past_runs import GOOD_STATES, select_run_samples
+from node.core.scheduling.bound_names import merge_task_names
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
@@ -82,6 +83,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         unfinished=_find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
         streams=[*collect_stream_states(old).values()],
+        names=merge_task_names(old) or None,
         samples=select_run_samples(old, live_task.desired),
     )
     key = make_fact_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
@@ -106,7 +108,7 @@ def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
         states[state] += 1
         due_ms = max(due_ms, fact.scheduled_ms)
         if fact.state in GOOD_STATES:
-            totals = totals.add(replace(fact.totals, fields={}, schema_changes=(), warnings=()))
+            totals = totals.add(replace(fact.totals, fields={}, schema_changes=(), warnings=(), names=None))
         if not is_scheduled_run(name):
             requested[name] = state
     return RunSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)

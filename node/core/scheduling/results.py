@@ -229,7 +229,10 @@ class ResultRecorder:
         changed = model.merge_drop_counts(base.changed, counts.changed)
         changes = model.merge_schema_changes(before.schema_changes, counts.schema_changes)
         size, warnings = base.bytes + counts.bytes, model.merge_schema_changes(before.warnings, counts.warnings)
-        shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings)
+        names = before.names
+        if counts.names:  # only what no shard has reported, as thousands of shards repeat them
+            names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
+        shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names)
         shard.max_cursor = merge_reported(shard.max_cursor, report.high)
         shard.at_ms = self.scheduler.wall_ms
         if not is_companion_name(task.group.name):
@@ -265,7 +268,9 @@ class ResultRecorder:
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node, warnings = run.step.node or "", report.counts.warnings
-        plan = RunPlan(run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings)
+        plan = RunPlan(
+            run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings, report.counts.names
+        )
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True

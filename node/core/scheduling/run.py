@@ -15,7 +15,16 @@ from sharding.ownership import Token
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
-from state.facts import EndedShard, Fields, PlannedShard, StreamPlan, Totals, make_publish_key, split_shard_key
+from state.facts import (
+    BoundNames,
+    EndedShard,
+    Fields,
+    PlannedShard,
+    StreamPlan,
+    Totals,
+    make_publish_key,
+    split_shard_key,
+)
 from state.merge import RunRequest
 
 ADDITIVE_MODES = ("append", "upsert")
@@ -61,6 +70,7 @@ class LiveRun:
     published: bool = False
     known_fields: Fields | None = None
     """The fields that published runs have found; None until a job needs them."""
+    bound_names: BoundNames | None = None
     reported_fields: Fields = field(default_factory=dict)
     """The fields that the shards of this run have reported."""
     maybe_published: bool = False

@@ -9,6 +9,7 @@ from collect_node.schema.spec import Limits, RangeSpec, TaskSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (
     count_passed_transforms,
     list_letter_types,
@@ -35,6 +36,8 @@ from sharding.ownership import Token
 from state import merge
 from state.coverage import find_gaps
 from state.facts import (
+    BoundNames,
+    Fields,
     FinishedLoad,
     PlannedShard,
     RunPlan,
@@ -333,8 +336,13 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
         letters = list_replay_records(run.request, task.facts, name) if job.letters else ()
         job = structs.replace(job, plan=job.plan and structs.replace(job.plan, key=key), letters=letters)
     job = narrow_job(job, stream_runs.plans[name], (stream_runs.states or {}).get(name))
-    known = {name: job.known[name]} if name in job.known else {}
-    return structs.replace(job, known=known, replaces=job.replaces and run.request.kind != "letters")
+    known = _select_stream(job.known, name)
+    names = job.names and BoundNames(_select_stream(job.names.columns, name), _select_stream(job.names.bound, name))
+    return structs.replace(job, known=known, names=names, replaces=job.replaces and run.request.kind != "letters")
+
+
+def _select_stream(fields: Fields, name: str) -> Fields:
+    return {name: fields[name]} if name in fields else {}
 
 
 def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
@@ -376,6 +384,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         origin=run.origin,
         known=run.known_fields,
+        names=_find_bound_names(task, run),
         pause=task.needs_quorum,
         high=shard.max_cursor,
         least=run.min_records if run.solo or plans else 0,
@@ -385,6 +394,20 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         load_ms=run.load_ms,
         replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
     )
+
+
+def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
+    """A run that follows a log may never end, so its later attempts need what its earlier ones have found."""
+    spec = run.effective.spec
+    names_fields = any("partition" in sink for sink in spec.sink)
+    if not (spec.transform or spec.streams or "exclude" in spec.source or names_fields or spec.mode == "incremental"):
+        return None
+    if run.solo and run.resumes_by_position:
+        names = collect_bound_names(task)
+    else:
+        names = run.bound_names or collect_bound_names(task, without=run.origin or run.name)
+        run.bound_names = None if run.phase == "plan" else names  # the plan adds to them
+    return structs.replace(names, held={}) or None
 
 
 def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | None:

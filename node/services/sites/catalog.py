@@ -126,6 +126,7 @@ class SiteTaskEntry:
             retries=counts["retry"],
             replays=counts["replay"],
             accepts=counts["accept"],
+            admissions=counts["accept-new"],
         )
 
 

@@ -5,6 +5,7 @@
 
 import asyncio
 import contextlib
+import shlex
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
@@ -39,6 +40,8 @@ from node.calls import Ask, Call, CheckSiteRunsTask, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import find_change_position
+from node.core.scheduling.bound_names import collect_bound_names, describe_held_names
+from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
@@ -365,6 +368,9 @@ class TaskChanger:
         if call.action == "delete":
             return before
         task = describe_changed_task(TaskReader(store.core, reader.id, read_wall_ms()), run_key)
+        for command in commands:
+            if isinstance(command, StartRun) and call.arguments.accept_new:
+                task.warnings += explain_acceptance(command, reader)
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
                 task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))
@@ -501,6 +507,21 @@ def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) 
     ]
 
 
+def explain_acceptance(start: StartRun, reader: TaskReader) -> list[str]:
+    """Name what a run accepts. Rows that an incremental task has copied meanwhile lack the new columns."""
+    if not start.accepted:
+        return []
+    texts = [f"accepted, and copied as they are from now on: {', '.join(describe_held_names(start.accepted))}"]
+    incomplete = [stream for stream, columns in start.accepted.items() if columns]
+    if incomplete and reader.effective.spec.mode != "full" and start.refreshes is None:
+        only = "".join(
+            f" --stream {shlex.quote(name)}" for name in incomplete if name and reader.effective.spec.streams
+        )
+        command = f"collect run {reader.group.name or reader.id} --full-refresh{only}"
+        texts.append(f"rows that were copied earlier lack the new columns until they change; `{command}` fills them in")
+    return texts
+
+
 def _start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
     if (state := reader.get_state()[0]) in ("running", "pending"):
         raise build_refusal(409, "running", f"the task is {state}; backfill it when this run has ended")
@@ -518,7 +539,7 @@ def _start_run(
     connections: Mapping[str, ConnectionInfo],
 ) -> list[Command]:
     may_queue = options.queue and not options.full_refresh  # a full refresh changes the spec under the earlier run
-    restarts = options.full_refresh and _captures_changes(reader, registry)
+    restarts = (options.full_refresh or options.accept_new) and _captures_changes(reader, registry)
     if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
         remedy = "run it again when this run has ended, or use --wait, which queues the new run"
         raise build_refusal(409, "running", f"the task is {state}; {remedy}")
@@ -531,6 +552,8 @@ def _start_run(
         start = StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
+    if options.accept_new:
+        start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held)
     return commands + ((_restart_capture(reader, start) if restarts else []) or [start])
 
 
@@ -602,11 +625,14 @@ def _has_loaded(reader: TaskReader, run: str) -> bool:
 
 def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[str, Any]]:
     """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
-    listed = reader.list_dead_letters()
+    listed = [letter for _, letter in merge.list_dead_letters(reader.facts)]
     if options.letters:
-        records, given = {letter.id: letter.record for letter in listed}, _index_corrections(options.letters)
+        records, given = {letter.id: letter for letter in listed}, _index_corrections(options.letters)
         letters = [
-            {"id": name, "record": _correct_record(records[name], item)}
+            {
+                "id": name,
+                "record": restore_hidden_values(records[name], _correct_record(hide_record(records[name]), item)),
+            }
             for name, item in given.items()
             if name in records
         ]

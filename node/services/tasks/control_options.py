@@ -12,6 +12,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     # run: see `RunBody`
     full_refresh: bool = False
     accept_sink: bool = False
+    accept_new: bool = False
     streams: list[str] = []
     queue: bool = False
     # retry: see `RetryBody`

@@ -20,6 +20,7 @@ from node.api.route import delete, get, post
 from node.api.signature import Param
 from node.calls import Call, handles
 from node.core.change_view import find_change_position
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
@@ -248,6 +249,7 @@ def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
         generation=generation,
         streams={name: msgspec.structs.replace(state, source_state={}) for name, state in states.items()},
         known=merge.merge_seen_fields(task.facts, generation),
+        names=collect_bound_names(task.live_task),
         cursor=None if position else find_cursor(task.live_task, generation),
         covered=task.compute_coverage().covered,
         changes=position,

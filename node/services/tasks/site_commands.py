@@ -30,6 +30,10 @@ def build_site_command(action: str, options: ControlOptions) -> CommandSites:
     match action:
         case "pause" | "resume":
             return CommandSites(action, site)
+        case "run" if options.accept_new and (options.full_refresh or options.accept_sink):
+            raise build_site_refusal("do both at once", "run the task with --accept-new first")
+        case "run" if options.accept_new:
+            return CommandSites("accept-new", site)
         case "run" if options.streams and not options.full_refresh:
             raise build_refusal(409, "no-stream", "streams can only be selected for a full refresh")
         case "run" if options.streams:

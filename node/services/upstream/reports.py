@@ -28,7 +28,8 @@ _PHRASES = re.compile(
     r"|changes may be lost|has no primary key|database is locked|file is not a database"
 )
 _MISSING_NAME = re.compile(
-    r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)) ["']?(?P<name>\w+)"""
+    r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)|names(?= \S+, but))"""
+    r""" ["']?(?P<name>\w+)"""
 )
 _URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
 """The path of a request may contain a cursor, or a field of a parent record."""
@@ -71,6 +72,18 @@ def redact_error(task: Task, code: str, text: str) -> str:
     return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
 
 
+def _describe_held_names(task: Task) -> list[str]:
+    """The names stay at the site, because the keys of a document may be data."""
+    if task.run is None or not task.run.held_back:
+        return []
+    text = (
+        f"new tables or columns are held back ({len(task.run.held_back):,}), because the task hides fields; "
+        f"{_format_command('show', task)} at the site lists them, and "
+        f"`collect run {task.name} --accept-new` copies them"
+    )
+    return [text]
+
+
 def _format_command(command: str, task: Task) -> str:
     return f"`collect {command} {task.name} --tenant {task.tenant}`"
 
@@ -81,7 +94,7 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         task=main_id,
         state=task.state,
         last_run=task.last_run or "",
-        warnings=list(_list_warnings(task)),
+        warnings=[*_describe_held_names(task), *_list_warnings(task)],
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,
     )

@@ -218,6 +218,7 @@ class AssignedTasks:
             runs=applied.runs,
             retries=applied.retries,
             replays=applied.replays,
+            admissions=applied.admissions,
         )
 
     def _note_applied(self, local: LocalTask, assignment: Assignment, **changes: Any) -> None:
@@ -245,11 +246,12 @@ class AssignedTasks:
         commands: dict[str, tuple[str, dict[str, Any]]] = {
             "retries": ("retry", {}),
             "runs": ("run", {"queue": True}),
+            "admissions": ("run", {"queue": True, "accept_new": True}),
             "replays": ("retry", {"dead_letters": True}),
         }
         for counter, (action, options) in commands.items():
             if (number := getattr(assignment, counter)) != getattr(local.applied, counter):
-                if number > getattr(local.applied, counter) and not (action == "run" and is_following):
+                if number > getattr(local.applied, counter) and not (counter == "runs" and is_following):
                     await self._run_command(local, action, f"{counter}/{number}", **options)
                 self._note_applied(local, local.applied, **{counter: number})
 

@@ -264,6 +264,7 @@ class AvroReader(SequenceReader):
 class AvroSource(SequenceSource[AvroOptions]):
     """Records of Avro files."""
 
+    declares_fields = True
     Reader = AvroReader
     suffixes = (".avro",)
 

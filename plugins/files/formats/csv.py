@@ -57,6 +57,7 @@ MIN_SCAN_BYTES = 1 << 23
 class CsvSource(FileSource[CsvOptions]):
     """Records of CSV files, plain or compressed."""
 
+    declares_fields = True
     Reader = CsvReader
     suffixes = (".csv", ".tsv")
     columnar = True

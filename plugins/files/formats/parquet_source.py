@@ -273,6 +273,7 @@ def _to_microseconds(source: Type) -> Type:
 class ParquetSource(FileSource[ParquetOptions]):
     """Rows of Parquet files."""
 
+    declares_fields = True
     Reader = ParquetReader
     suffixes = (".parquet",)
     default_batch_records = BATCH_ROWS

@@ -163,9 +163,10 @@ def test_the_types_that_a_sink_would_store_are_shown(folder: Path, capsys: pytes
 def test_values_are_shown_as_they_are(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "rows.jsonl").write_text('{"zip": 10115, "price": 1.255, "paid": true}\n')
     source = '[source]\nplugin = "jsonl"\npath = "rows.jsonl"\n'
-    sink = '[sink]\nplugin = "parquet"\npath = "out"\ntypes = { Zip = "text" }\n'
+    sink = '[sink]\nplugin = "parquet"\npath = "out"\n'
     (folder / "towns.toml").write_text(source + sink)
     assert run_command(["try", "towns.toml"]) == 0
-    *_, row, note = capsys.readouterr().out.splitlines()
-    assert row.split() == ["10115", "1.255", "true"]
-    assert "names 'Zip', which these records lack" in note
+    assert ["10115", "1.255", "true"] in [line.split() for line in capsys.readouterr().out.splitlines()]
+    (folder / "towns.toml").write_text(source + sink + 'types = { Zip = "text" }')
+    assert run_command(["try", "towns.toml"]) != 0
+    assert "did you mean 'zip'?" in capsys.readouterr().err

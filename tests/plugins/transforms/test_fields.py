@@ -14,6 +14,10 @@ from plugins.option_decoding import OptionErrors, decode_options
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 
 RECORD = {"id": "7", "town": "Ulm", "note": "x"}
+PARTLY_PARSED = (
+    "a != 5 AND b > 1", "a = 'paid'", "a > b", "a <> 5", "a = 1 + 1", "a = 10-5", "a = lower(b)", "a = 5;", "a => 5",
+    'a = "x" or b = "y"', "a = 1 -- note", "a = New York", 'a = "', "a = (1, 2)",
+)  # fmt: skip
 
 
 def apply_fields(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> Batch:
@@ -187,6 +191,10 @@ def test_sinks_learn_the_types_that_json_does_not_show() -> None:
         ({"mask": {"a": "redact"}, "mask_key": {"secret": "K"}}, "/mask_key", "without hash"),
         ({"mask": {"a": "hash"}, "mask_key": "abc"}, "/mask_key", "must name a secret"),
         ({"where": ["a"]}, "/where", "a comparison"),
+        *(({"where": text}, "/where", "not a single value") for text in PARTLY_PARSED),
+        ({"where": "a = NULL"}, "/where", "is SQL"),
+        ({"set": {"stage": "${STAGE}"}}, "/set/stage", "not filled in"),
+        ({"set": {"note": "run {run}"}}, "/set/note", "not filled in"),
         ({"where": 'a > ""'}, "/where", "empty value"),
     ],
 )

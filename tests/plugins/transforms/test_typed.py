@@ -36,7 +36,7 @@ TEXTS = (
     *("2024-01-31T10:00:00+02:00", "2024-01-31T23:59:60Z", "9999-12-31T23:59:59-02", "2024-01-31T10:00:00+24:00"),
     *("10:00:00", "infinity", "6f1e8c2a-0000-4000-8000-000000000000", "Zürich 1234"),
 )
-CONDITIONS = ('a = ""', 'a != ""', "a > 0", "a = 1", "b >= 2000-01-01", "b = true", "b < m", "a.a = 1", "absent = 1")
+CONDITIONS = ('a = ""', 'a != ""', "a > 0", "a = 1", "b >= 2000-01-01", "b = true", 'b < "m"', "a.a = 1", "absent = 1")
 
 
 def apply_typed(options: dict[str, Any], schema: Schema, records: Any, *, legacy: bool = False) -> Batch:
@@ -102,8 +102,16 @@ def describe_result(batch: Batch) -> tuple[Schema, list[bytes], list[tuple[bytes
 @given(generate_batches(), generate_options())
 def test_columns_and_rows_give_the_same_result(batch: tuple[Schema, list[Any]], options: dict[str, Any]) -> None:
     schema, records = batch
-    expected = describe_result(apply_typed(options, schema, records))
-    assert describe_result(apply_typed(options, schema, build_columns(schema, records))) == expected
+
+    def describe_outcome(given_records: Any) -> object:
+        try:
+            return describe_result(apply_typed(options, schema, given_records))
+        except Permanent as error:
+            if not str(error).startswith("where cannot compare"):
+                raise
+            return str(error)
+
+    assert describe_outcome(build_columns(schema, records)) == describe_outcome(records)
 
 
 @pytest.mark.parametrize("word", WORDS)
@@ -266,14 +274,6 @@ def test_new_columns_are_discarded_from_records_and_schema() -> None:
         assert [(dropped.count, dropped.example) for dropped in result.dropped] == [(1, "2024-01-31")]
         assert result.schema == build_schema(("id",), id="integer")
     assert transform.apply(Batch("", [], None, None, schema=schema)).schema == build_schema(("id",), id="integer")
-
-
-@pytest.mark.parametrize(("name", "is_declared"), [("emial", True), ("emal", True), ("Email", True), ("EMAIL", False)])
-def test_a_mask_that_narrowly_misses_a_field_fails_the_run(name: str, *, is_declared: bool) -> None:
-    declared, records = build_schema(email="text"), [{"email": "ada@example.org"}]
-    for given_records in (records, build_columns(declared, records)):
-        with pytest.raises(Permanent, match=f"mask names '{name}', but the field is called 'email'"):
-            apply_typed({"mask": {name: "redact"}}, declared if is_declared else Schema(), given_records)
 
 
 def test_a_mask_may_name_the_fields_of_other_streams() -> None:

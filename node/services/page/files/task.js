@@ -1,6 +1,6 @@
 // One task: its head, and the tabs below it.
 
-import { button, control, slowDown } from './act.js';
+import { button, confirmed, control, slowDown } from './act.js';
 import { get, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
@@ -58,7 +58,7 @@ function renderHead(current, mesh) {
     h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.name ?? current.id}`),
     h('div.title', null,
       h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
-      h('div.actions', null, hasRole('operator') && renderButtons(current))),
+      h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
     facts([
       ['Source', renderEndpoint(current.source, current.spec.source, current.sites)],
       ['Destination', current.sinks.map((sink, index) => renderEndpoint(sink, current.spec.sink[index]))],
@@ -71,6 +71,16 @@ function renderEndpoint({ system, place, objects }, { connection }, isAtSites = 
   const link = connection && !isAtSites && h('a', { href: `#/connections/${connection}` }, connection);
   const where = link || connection || place;
   return h('div', null, `${system} `, h('span.place', null, where, objects && ` › ${objects}`));
+}
+
+function renderAcceptButton({ id, run }) {
+  const names = run?.held_back ?? [];
+  const accept = async () => {
+    const question = `Accept what is new? ${names.join(', ')} will be copied without a mask.`;
+    if (await confirmed(question, 'Accept and run')) await control('run', [id], { accept_new: true, queue: true });
+  };
+  const title = 'The task hides fields, so it holds back new tables and columns';
+  return names.length > 0 && button('Accept new columns', accept, { kind: 'primary', title });
 }
 
 function renderButtons(current) {

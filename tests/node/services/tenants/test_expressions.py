@@ -138,7 +138,9 @@ async def test_a_submit_neither_compiles_nor_evaluates_patterns(
         monkeypatch.setattr(module, name, functools.partial(record, getattr(module, name)))
     (node.root / "marked1.log").write_text("marked\n")
     source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
-    transform = [{"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}}]
+    transform = [
+        {"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}, "optional": ["day"]}
+    ]
     ended = await wait_for_task(
         owner, (await owner.submit_task({**SMALL_TASK, "source": source, "transform": transform})).id
     )

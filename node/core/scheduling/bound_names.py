@@ -1,0 +1,59 @@
+"""Computes what the runs of a task have learned about the names in its source, and what the user has accepted.
+
+Failed runs and earlier generations count too. Otherwise a full refresh would let a new column pass unasked.
+"""
+
+from collections.abc import Iterator
+
+from node.core.scheduling.task import LiveTask
+from state import merge
+from state.entries import RunFacts, TaskFacts
+from state.facts import BoundNames, Fields, merge_fields, subtract_fields
+
+
+def merge_run_names(run: RunFacts) -> BoundNames:
+    """Return what the plan and the shards of one run have reported."""
+    plan = merge.pick_plan(run)
+    fact = merge.pick_run_fact(run.facts)
+    names = BoundNames().add(plan.names if plan else None).add(merge.sum_totals(run).names)
+    return names.add(fact.totals.names if fact else None)
+
+
+def merge_task_names(task: TaskFacts, *, without: str = "") -> BoundNames:
+    """Merge the names of all runs. `without`: ignore this run and its retries.
+
+    Only the last run tells which tables are held back. A table may be gone since, and its name may return.
+    """
+    merged = BoundNames()
+    for names in _iter_names(task, without):
+        held_columns = {stream: columns for stream, columns in merged.held.items() if columns}
+        merged = BoundNames(merged.columns, merged.bound, held_columns).add(names)
+    return merged
+
+
+def _iter_names(task: TaskFacts, without: str) -> Iterator[BoundNames | None]:
+    yield from (summary.names for summary in task.summaries)
+    for name, run in sorted(task.runs.items()):
+        fact = merge.pick_run_fact(run.facts)
+        if not without or without not in (name, fact and fact.origin):
+            yield merge_run_names(run)
+
+
+def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
+    """Return the `Job.names` of a task. `without`: ignore the shards of this run, which must all decide alike."""
+    names = merge_task_names(task.facts, without=without)
+    if task.run is not None and not without:
+        names = names.add(task.run.shards.sum_totals().names)
+    for name in {without, task.run.name if task.run else ""} & task.facts.runs.keys():
+        if (plan := merge.pick_plan(task.facts.runs[name])) and plan.names:
+            names = names.add(plan.names)
+    columns = names.columns
+    for request in task.desired.requests:
+        columns = merge_fields(columns, request.accepted)
+    return BoundNames(columns, names.bound, subtract_fields(names.held, columns))
+
+
+def describe_held_names(held: Fields) -> list[str]:
+    """Return a name such as `orders` for each table that is held back, and `orders.note` for each column."""
+    names = [stream for stream, columns in held.items() if not columns]
+    return names + [f"{stream}.{name}" if stream else name for stream, columns in held.items() for name in columns]

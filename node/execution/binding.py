@@ -1,0 +1,411 @@
+"""Binds the names in a task to the fields and tables of its source, and holds back what is new if the task hides any.
+
+A name must match before a row is written. Where the source declares its fields, the schema of every batch is checked.
+Otherwise the sample is: the schema that the plan has inferred, and the first records of the shard. A name that is given
+for several tables must match in one of them (see `shared_names`), and from then on in each table where it has matched.
+
+A task that masks or drops a field cannot tell a renamed or copied column from a harmless one. So the first run records
+the tables and the columns that reach the sinks, and later runs leave out all others until the user accepts them. The
+mesh keeps this record (`BoundNames`) when the task is edited or refreshed.
+
+Invariant: while a task hides a field, a table or a column reaches its sinks only if the first run has found it, the
+task names it, or the user has accepted it.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin.data import TransformNames, list_batch_fields
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.core.protocol.jobs import Job
+from node.spec import streams
+from node.spec.fields import list_needed_fields
+from plugins.option_decoding import find_nearest_name
+from plugins.registry import PluginRegistry
+from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
+from state.facts import WHOLE_RECORD, BoundNames, Fields
+
+SINK = -1
+"""The `FieldUse.step` of an option that names a field as the sinks get it."""
+MAX_LISTED_NAMES = 20
+_MARKERS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
+_PLAIN_NAME = re.compile(r"[\w.]+")
+_OPEN_KINDS = ("json", "map", "null")
+"""The types whose values may have fields that the schema does not show."""
+
+
+class FieldUse(NamedTuple):
+    """An option names a field. `step`: the index of its transform in the stream's list, or `SINK`.
+
+    `is_shared`: the option is given for several tables, and only one of them needs the field.
+    """
+
+    step: int
+    option: str
+    name: str
+    is_shared: bool
+
+
+class _Step(NamedTuple):
+    plugin: type[Transform]
+    options: Any
+    names: TransformNames
+
+
+class StreamNames:
+    """What a task says about the fields of one stream. `named`: the fields that it expects to reach the sinks."""
+
+    def __init__(self, spec: TaskSpec, registry: PluginRegistry, stream: str, *, is_one_of_several: bool) -> None:
+        rule = streams.merge_stream_rules(spec, stream)
+        own = spec.streams.get(stream)
+        self.steps: list[_Step] = []
+        self.uses: list[FieldUse] = []
+        self.named: set[str] = set()
+        self.evolves = False
+        for index, table in enumerate([*spec.transform, *rule.transform]):
+            self.steps.append(step := _describe_step(registry, table))
+            if step.names.stream in ("", stream):
+                is_own = step.names.stream or (own is not None and table in own.transform)
+                self._add_step(index, step.names, is_shared=is_one_of_several and not is_own)
+        needed = [(option, name) for sink in spec.sink for option, name in list_needed_fields(sink)]
+        self.uses += [FieldUse(SINK, option, name, is_one_of_several) for option, name in needed]
+        self.uses += [FieldUse(SINK, "key", name, own is None or not own.key) for name in rule.key or ()]
+        self.named.update(use.name for use in self.uses if use.step == SINK)
+        is_declared = registry.get_source(spec.source["plugin"]).declares_fields
+        self.uses = [use for use in self.uses if use.step != SINK or _is_checked_for_sink(use, is_declared=is_declared)]
+        optional = {name for step in self.steps if step.names.stream in ("", stream) for name in step.names.optional}
+        self.uses = [use for use in self.uses if use.name not in optional]
+
+    def _add_step(self, index: int, names: TransformNames, *, is_shared: bool) -> None:
+        # A filter has no harmless meaning for a table without its field: it would keep all rows, or none.
+        self.uses += [FieldUse(index, option, name, is_shared and option != "where") for option, name in names.uses]
+        self.named.update(names.outputs)
+        self.evolves = self.evolves or names.accepts_new_fields
+
+
+def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:
+    plugin, options = streams.bind_transform(registry, table)
+    return _Step(plugin, options, plugin.describe_names(options))
+
+
+def _is_checked_for_sink(use: FieldUse, *, is_declared: bool) -> bool:
+    """Sinks add fields such as `_site` themselves. Without a schema, `columns` declares the rare fields."""
+    return not use.name.startswith("_") and (is_declared or use.option != "columns")
+
+
+def suggest_name(name: str, known: Collection[str]) -> str:
+    """Return the end of an error about a name without a match: the nearest name, or else the known ones."""
+    folded = {other.casefold(): other for other in sorted(known)}
+    if near := find_nearest_name(name.casefold(), folded):
+        return f"did you mean {folded[near]!r}?"
+    return f"it has: {_format_names(sorted(known)) or 'none'}."
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = len(names) - MAX_LISTED_NAMES
+    return ", ".join(names[:MAX_LISTED_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def has_match(use: FieldUse, fields: Collection[str]) -> bool:
+    """Check whether a name is among these fields.
+
+    Many sinks ignore the case of a key, and a dot in the `types` of a document sink leads into an object.
+    """
+    if use.name in fields:
+        return True
+    if use.option == "key":
+        return use.name.casefold() in map(str.casefold, fields)
+    return use.step == SINK and use.option == "types" and use.name.partition(".")[0] in fields
+
+
+def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) -> Permanent:
+    """Build the error for a name without a match. `place`: a phrase such as "the table 'orders' has no"."""
+    hint = suggest_name(use.name, [name for name in fields if name not in _MARKERS])
+    if use.step == SINK:
+        message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
+    else:
+        message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
+    if use.option == "where" and not _PLAIN_NAME.fullmatch(use.name):
+        message += " where is not SQL: it compares one field with one value"
+    elif use.option not in ("key", "required"):
+        message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
+    return Permanent(message, code="field")
+
+
+class NameBinder:
+    """The names of one job. `spec`: that of the whole task. `found`: what this job adds to `Job.names`.
+
+    `hides`: a transform masks or drops a field. `needs_sample`: a transform names a field of the source.
+    `warn` adds a warning to the run, and `accept_command` is the command that accepts what is held back.
+    """
+
+    def __init__(
+        self, job: Job, spec: TaskSpec, registry: PluginRegistry, warn: Callable[[str], None], accept_command: str
+    ) -> None:
+        self.spec = spec
+        self.found = BoundNames()
+        self._job = job
+        self._registry = registry
+        self._warn = warn
+        self._accept_command = accept_command
+        self._source = registry.get_source(spec.source["plugin"])
+        self._earlier = job.names or BoundNames()
+        self._streams: dict[str, StreamNames] = {}
+        self._sampled: set[tuple[str, FieldUse]] = set()
+        self._first_loads: dict[str, str] = {}
+        self._alerts: list[str] = []
+        self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
+        self.hides = not job.legacy and any(names.hides for names in self.transforms)
+        self.needs_sample = not job.legacy and any(names.uses for names in self.transforms)
+        has_keys = any(rule.key for rule in spec.streams.values())
+        has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
+        self.is_needed = not job.legacy and bool(self.transforms or has_keys or has_sink_names)
+        self.has_several_streams = self.is_needed and streams.has_several_streams(spec, self._source)
+
+    def describe_stream(self, stream: str) -> StreamNames:
+        if stream not in self._streams:
+            several = self.has_several_streams
+            self._streams[stream] = StreamNames(self.spec, self._registry, stream, is_one_of_several=several)
+        return self._streams[stream]
+
+    def take_alerts(self) -> list[str]:
+        """Return the warnings about what was held back since the last call."""
+        alerts = self._alerts
+        self._alerts = []
+        return alerts
+
+    # ---- binding
+
+    def is_bound(self, stream: str, name: str) -> bool:
+        return name in self._earlier.bound.get(stream, ()) or name in self.found.bound.get(stream, ())
+
+    def list_bound_streams(self) -> list[str]:
+        return [*self._earlier.bound, *self.found.bound]
+
+    def record_match(self, stream: str, name: str) -> None:
+        if not self.is_bound(stream, name):
+            self.found = self.found.add(BoundNames(bound={stream: [name]}))
+
+    def has_closed_schema(self, stream: str, use: FieldUse, source: Schema) -> bool:
+        """Check whether the schema of the source proves that a field is absent, without a look at the records."""
+        steps = self.describe_stream(stream).steps
+        earlier = steps if use.step == SINK else steps[: use.step]
+        if not (self._source.declares_fields and source.fields and all(step.plugin.typed for step in earlier)):
+            return False
+        return not any(
+            field.type.kind in _OPEN_KINDS and _is_outer_name(field.name, use.name) for field in source.fields
+        )
+
+    def list_sampled_uses(self, stream: str, schema: Schema) -> list[FieldUse]:
+        """List the names that the plan of a stream must find in its sample. `schema`: what it has inferred."""
+        uses = [use for use in self.describe_stream(stream).uses if not self.has_closed_schema(stream, use, schema)]
+        if self._job.mode == "full":
+            return [use for use in uses if not use.is_shared or self.is_bound(stream, use.name)]
+        return [use for use in uses if not (use.is_shared or self.is_bound(stream, use.name))]
+
+    def check_streams(self, stream: str) -> None:
+        """Raise Permanent if a transform is limited to another stream than the only one."""
+        for names in self.transforms:
+            if names.stream not in ("", stream) and not self.has_several_streams:
+                actual = f"is called {stream!r}" if stream else "has no name"
+                message = (
+                    f"stream names {names.stream!r}, but the only stream of the source {actual}; remove the option"
+                )
+                raise Permanent(message, code="options")
+
+    def bind_fields(self, stream: str, step: int, source: Batch, batch: Batch, transform: Transform | None) -> None:
+        """Raise Permanent if a name of a step has no match.
+
+        `source`: the batch as it was read. `batch`: as the step gets it. `transform`: None for the step `SINK`.
+        """
+        fields: Collection[str] | None = None
+        declared = batch.schema.index_fields()
+        for use in self.describe_stream(stream).uses:
+            if use.step != step:
+                continue
+            is_closed = self.has_closed_schema(stream, use, source.schema)
+            if not (use.name in declared or is_closed or self._is_sample(stream, use, source, batch)):
+                continue
+            if use.name not in declared and fields is None:
+                fields = list_batch_fields(batch) if transform is None else transform.list_received_fields(batch)
+            self.bind_field(stream, use, fields or declared)
+
+    def bind_field(self, stream: str, use: FieldUse, fields: Collection[str]) -> None:
+        """Record that a name is among these fields, or raise Permanent if the stream needs it."""
+        if has_match(use, fields):
+            self._sampled.add((stream, use))
+            if use.is_shared or use.step != SINK or not self._source.declares_fields:
+                self.record_match(stream, use.name)
+            return
+        differs_in_case = use.option in ("mask", "drop") and use.name.casefold() in map(str.casefold, fields)
+        is_covered = differs_in_case and any(
+            other.name != use.name and other.name.casefold() == use.name.casefold() and other.name in fields
+            for other in self.describe_stream(stream).uses
+        )
+        was_bound = self.is_bound(stream, use.name)
+        if was_bound or not use.is_shared or (differs_in_case and not is_covered):
+            subject = f"the table {stream!r}" if stream else "the source"
+            raise explain_missing_field(use, f"{subject} {'no longer has any' if was_bound else 'has no'}", fields)
+
+    def _is_sample(self, stream: str, use: FieldUse, source: Batch, batch: Batch) -> bool:
+        """Check whether records without a schema can show that a field is absent.
+
+        A few new records may all lack a field that has matched before. They count only if they bring a new field,
+        as after a rename. A mask needs no such check, because that field is held back. A plan with a schema has
+        checked the sample of a full run already.
+        """
+        if not _has_rows(batch):
+            return False
+        is_planned = self._job.schema is not None and not self._source.declares_fields
+        reads_all = self._job.mode == "full" and self._job.resume is None and not is_planned
+        if not self.is_bound(stream, use.name) or (reads_all and (stream, use) not in self._sampled):
+            return (stream, use) not in self._sampled
+        if (
+            self._job.mode == "full"
+            or len(batch.records) < 2
+            or (use.option in ("mask", "drop") and self._holds_columns(stream))
+        ):
+            return False
+        known = self._earlier.columns.get(stream)
+        return bool(known) and not _MARKERS.union(known or ()).issuperset(list_batch_fields(source))
+
+    # ---- new tables and columns
+
+    def admit_table(self, name: str, *, is_first_look: bool, is_followed: bool = False) -> bool:
+        """Decide whether a table may be copied, and record that.
+
+        `is_first_look`: the job lists the tables for the first time. `is_followed`: its changes are being read already.
+        """
+        if not (self.needs_sample and self.has_several_streams):
+            return True
+        if name in self._earlier.columns or name in self.found.columns:
+            return True
+        wanted, _ = streams.list_stream_filters(self.spec.source, self._source)
+        is_named = name in self.spec.streams or name in wanted
+        if is_followed or is_named or (is_first_look and not self._earlier.columns) or not self._holds_columns(name):
+            self.found = self.found.add(BoundNames(columns={name: []}))
+            return True
+        if name not in self.found.held:
+            self._report_held({name: []}, f"the new table {name!r} is held back", "set skip = true for it in [streams]")
+        return False
+
+    def hold_new_fields(self, stream: str, source: Batch, result: Batch) -> Batch:
+        """Return the transformed batch without what is held back. Raises Permanent if it cannot be left out."""
+        if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):
+            return result
+        is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.letters
+        if is_combined and stream and not self.admit_table(stream, is_first_look=True):
+            return replace(result, records=[], schema=Schema())
+        known = self._list_known_fields(stream)
+        fields = [name for name in list_batch_fields(result) if name not in known]
+        if self._is_learning(stream, source) or not self._holds_columns(stream):
+            self._record_columns(stream, [*fields, *(name for name in list_batch_fields(source) if name not in known)])
+            return result
+        named = self.describe_stream(stream).named
+        self._record_columns(stream, [name for name in fields if name in named])
+        new = [name for name in fields if name not in named]
+        return self._remove_new_fields(stream, result, new) if new else result
+
+    def _holds_columns(self, stream: str) -> bool:
+        return self.hides and not self.describe_stream(stream).evolves
+
+    def _list_known_fields(self, stream: str) -> frozenset[str]:
+        return _MARKERS.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
+
+    def _is_learning(self, stream: str, batch: Batch) -> bool:
+        """Check whether a batch belongs to the first reading of its stream. The run may never end."""
+        if self._earlier.columns.get(stream):
+            return False
+        if not self._source.captures_changes:
+            is_endless = self.spec.source.get("idle_timeout", self.spec.source.get("idle")) == "never"
+            return not (is_endless and self.found.columns.get(stream))
+        load = batch.change.load if batch.change else ""
+        is_first_load = self._first_loads.setdefault(stream, load) == load and bool(load or _is_loaded(batch))
+        return not self.found.columns.get(stream) or (is_first_load and not self._source.declares_fields)
+
+    def _record_columns(self, stream: str, names: Sequence[str]) -> None:
+        if names and len(self.found.columns.get(stream, ())) < 10 * MAX_NEW_FIELDS:
+            self.found = self.found.add(BoundNames(columns={stream: [*dict.fromkeys(names)]}))
+
+    def _remove_new_fields(self, stream: str, batch: Batch, new: Sequence[str]) -> Batch:
+        held = self.found.held.get(stream, ())
+        subject = f"new columns of {stream!r}" if stream else "new columns"
+        if (unreported := [name for name in new if name not in held]) and len(held) < MAX_NEW_FIELDS:
+            text = f"{subject} are held back: {_format_names(unreported)}"
+            self._report_held({stream: unreported[:MAX_NEW_FIELDS]}, text, "mask or drop them")
+        if not self._source.replayable or not set(new).isdisjoint(batch.schema.key):
+            reason = "they are part of the key" if self._source.replayable else "the source gives each record only once"
+            raise Permanent(
+                f"the {subject} ({_format_names(new)}) may have hidden values, and cannot be left out, because "
+                f"{reason}; mask them, or run `{self._accept_command}` to copy them",
+                code="schema",
+            )
+        batch = remove_fields(batch, new)
+        if batch.change is not None and not isinstance(batch.records, Columns):
+            for record in batch.records:
+                if kept := [name for name in record.pop(UNCHANGED, ()) if name not in new]:
+                    record[UNCHANGED] = kept
+        return batch
+
+    def _report_held(self, held: Fields, text: str, alternative: str) -> None:
+        self.found = self.found.add(BoundNames(held=held))
+        self._alerts.append(f"{text}; the task hides fields, so {alternative}, or run `{self._accept_command}`")
+        self._warn(self._alerts[-1])
+
+    # ---- dead letters and records that were left out
+
+    def hide_examples(self, dropped: Sequence[Dropped]) -> Sequence[Dropped]:
+        """Remove the example values if the task hides a field, because they come from before its mask."""
+        return [replace(drop, example="") for drop in dropped] if self.hides else dropped
+
+    def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
+        """List the fields of a rejected record that must not be shown. None: the task hides nothing.
+
+        `passed`: the number of transforms that have changed the record.
+        """
+        if not self.hides:
+            return None
+        steps = [step for step in self.describe_stream(stream).steps[passed:] if step.names.stream in ("", stream)]
+        while steps and not steps[-1].names.hides:
+            steps.pop()
+        if not isinstance(record, Mapping):
+            return [WHOLE_RECORD] if steps else []
+        hidden = [name for name in record if name not in (CHANGE, TABLE) and not _stays_visible(name, steps)]
+        # An earlier step may flatten an object, of which a later step hides a part.
+        paths = [name for step in steps[1:] if step.names.hides for _, name in step.names.uses]
+        objects = [name for name, value in record.items() if isinstance(value, dict | list)]
+        hidden += [name for name in objects if any(_is_outer_name(name, path) for path in paths)]
+        hidden += self._iter_unknown_fields(stream, record)
+        return [*dict.fromkeys([*hidden, *(name for name in record if hidden and name == PREVIOUS_KEY)])]
+
+    def _iter_unknown_fields(self, stream: str, record: Mapping[str, Any]) -> Iterator[str]:
+        is_sealed = stream in self._earlier.columns or (self._source.captures_changes and stream in self.found.columns)
+        known = self._list_known_fields(stream)
+        if is_sealed and known != _MARKERS and self._holds_columns(stream):
+            yield from (name for name in record if name not in known and name not in self.describe_stream(stream).named)
+
+
+def _stays_visible(name: str, steps: Sequence[_Step]) -> bool:
+    for step in steps:
+        name = name and step.plugin.trace_visible_field(step.options, name)
+    return bool(name)
+
+
+def _is_outer_name(outer: str, name: str) -> bool:
+    return name.startswith(outer) and not name[len(outer) :][:1].isalnum()
+
+
+def _is_loaded(batch: Batch) -> bool:
+    return isinstance(batch.records, Columns) or any(record.get(CHANGE) == "read" for record in batch.records[:1])
+
+
+def _has_rows(batch: Batch) -> bool:
+    """A delete has only the key, and a marker in a history has no field of its table."""
+    if isinstance(batch.records, Columns):
+        return bool(batch.records)
+    return any(record.get(CHANGE) not in ("delete", "truncate", "reload") for record in batch.records)

@@ -1,0 +1,38 @@
+"""Removes the values of hidden fields from the reason of a dead letter, which also appears in errors and logs."""
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from collect_node.plugin.exact_json import to_text
+from state.facts import HIDDEN_VALUE, WHOLE_RECORD
+
+MIN_UNQUOTED_LENGTH = 3
+"""Characters. A shorter value occurs by chance in the words and numbers of a reason."""
+_QUOTED = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
+
+
+def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
+    """Return the reason without the values of these fields. `record`: in its JSON form.
+
+    A reason may quote a value in part, or in another spelling. So each quoted text is replaced, unless it is the name
+    or the value of a visible field.
+    """
+    if not hidden:
+        return reason
+    fields = record if isinstance(record, dict) and WHOLE_RECORD not in hidden else {}
+    visible = {*fields, *(text for name in fields if name not in hidden for text in _iter_texts(fields[name]))}
+    values = {*_iter_texts([fields.get(name) for name in hidden] if fields else record)}
+    reason = _QUOTED.sub(lambda match: match[0] if match[0][1:-1] in visible else repr(HIDDEN_VALUE), reason)
+    for value in sorted(values - fields.keys(), key=len, reverse=True):
+        if len(value) >= MIN_UNQUOTED_LENGTH:
+            reason = reason.replace(value, HIDDEN_VALUE)
+    return reason
+
+
+def _iter_texts(value: Any) -> Iterator[str]:
+    if isinstance(value, dict | list | tuple):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _iter_texts(item)
+    elif value is not None:
+        yield to_text(value)
