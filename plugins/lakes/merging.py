@@ -127,7 +127,9 @@ class TableEdit:
         return (conform_table(rows, schema) for rows in read_parquet(self._table.store, file.name, columns))
 
     def _read_columns(self, file: DataFile, columns: Sequence[str]) -> pa.Table:
-        return pa.concat_tables([self._arrow.empty_table().select(columns), *self._read_rows(file, columns)])
+        return pa.concat_tables(
+            [pa.Table.from_batches([], self._arrow).select(columns), *self._read_rows(file, columns)]
+        )
 
     def _replace_files(self, files: Sequence[DataFile], rows: Iterable[pa.Table]) -> DataFile:
         store, partition = self._table.store, files[0].partition

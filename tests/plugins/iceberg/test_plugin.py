@@ -43,6 +43,7 @@ from tests.plugins.iceberg.catalogs import KINDS, Place, place
 
 __all__ = ["place"]
 UPSERT: dict[str, Any] = {"mode": "upsert", "key": ["id"]}
+UUID = uuid.UUID("0b1e5c2a-7f00-4d3b-9a41-ffe0c1d2e3f4")
 
 
 async def load_run(place: Place, number: int, records: list[Record], schema: Schema, **shard: Any) -> None:
@@ -99,8 +100,28 @@ async def test_upserts_by_uuid_and_time(place: Place, key: list[str]) -> None:
 @given(data=st.data())
 async def test_values_survive_the_rewrite_of_their_file(place: Place, data: st.DataObject) -> None:
     kind = IcebergSink.table_class.choose_type(data.draw(TYPES.filter(lambda at: at != types.NULL)))
-    values = data.draw(st.lists(generate_values(kind), min_size=1, max_size=4))
-    place.options["path"], schema = uuid.uuid4().hex, Schema((Field("id", types.INT64), Field("v.w", kind)))
+    await check_rewrite(place, kind, data.draw(st.lists(generate_values(kind), min_size=1, max_size=4)))
+
+
+@pytest.mark.parametrize("place", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        ("list<uuid>", [[UUID, None], [], None]),
+        ("list<uuid>", [[]]),
+        ("list<list<uuid>>", [[[UUID], None]]),
+        ("map<text, uuid>", [[("a", UUID), ("b", None)]]),
+        ("struct<a: uuid, b: list<uuid>>", [{"a": UUID, "b": [UUID]}, {"a": None, "b": None}]),
+    ],
+)
+async def test_nested_uuids_survive_the_rewrite_of_their_file(place: Place, kind: str, values: list[Any]) -> None:
+    await check_rewrite(place, build_schema(v=kind).fields[0].type, values)
+
+
+async def check_rewrite(place: Place, kind: types.Type, values: list[Any]) -> None:
+    """Store the values, update another row of their file, and compare them."""
+    place.options["path"] = uuid.uuid4().hex
+    schema = Schema((Field("id", types.INT64), Field("v.w", kind)))
     try:
         await load_run(
             place, 1, [{"id": at, "v.w": value} for at, value in enumerate([None, *values])], schema, **UPSERT
