@@ -14,7 +14,8 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from node.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
@@ -23,7 +24,7 @@ from tests.distribution import distribute_tests
 pytest_plugins = ["tests.servers"]
 
 # Every run draws the same examples, so that a commit passes or fails for good. `make fuzz` explores others.
-settings.register_profile("explore", deadline=None, print_blob=True)
+settings.register_profile("explore", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("repeatable", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("repeatable")
 
@@ -45,6 +46,12 @@ SCENARIOS = (
     "tests/sim/test_simulation.py",
 )
 TEST_INDEX = pytest.StashKey[int]()
+
+
+def pytest_sessionstart() -> None:
+    """Hypothesis also draws the constants of the modules that are loaded, which depend on the tests that ran before."""
+    if settings().derandomize:
+        pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda _: False)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -137,5 +137,5 @@ class Convergence(RuleBasedStateMachine):
 def test_replicas_converge_whatever_happens() -> None:
     run_state_machine_as_test(
         Convergence,
-        settings=settings(max_examples=40, stateful_step_count=40, deadline=None, database=None, derandomize=True),
+        settings=settings(max_examples=40, stateful_step_count=40),
     )

@@ -211,5 +211,5 @@ class Membership(RuleBasedStateMachine):
 def test_the_machine_follows_the_reference_order() -> None:
     run_state_machine_as_test(
         Membership,
-        settings=settings(max_examples=60, stateful_step_count=40, deadline=None, database=None, derandomize=True),
+        settings=settings(max_examples=60, stateful_step_count=40),
     )

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from hypothesis import given, seed, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.codec import decode_packet
@@ -42,8 +42,7 @@ def test_a_target_raises_only_its_documented_error(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(set(TARGETS) - set(COSTLY)))
-@seed(1)
-@settings(max_examples=60, deadline=None, database=None, derandomize=False)
+@settings(max_examples=60)
 @given(data=st.binary(max_size=120))
 def test_a_target_survives_arbitrary_bytes(name: str, data: bytes) -> None:
     TARGETS[name](data)
