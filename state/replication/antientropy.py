@@ -36,6 +36,12 @@ only costs traffic. Repeating it late delays a transfer that was cut off.
 """
 FAR_REPLY_TIMEOUT = 3.0
 """Seconds to wait for a far peer's answer about a slot before another peer is asked."""
+CATCH_UP_REPLY_TIMEOUT = 15.0
+"""The same for a peer that this node has not been in sync with since a partition or a start. The request and its
+answer then wait behind a backlog, on a connection that has backed off. A second request would fetch everything twice.
+"""
+REPLY_GAP = 1.0
+"""Seconds to wait for more envelopes of a slot after some have arrived, because an answer may fill several messages."""
 
 
 class SyncSchedule:
@@ -53,11 +59,10 @@ class SyncSchedule:
     def update_members(self, live: frozenset[NodeId], far: frozenset[NodeId], now: float) -> None:
         """Record the live nodes. New nodes are compared at once."""
         joined = live - self.near - self.far
+        departed = (self.near | self.far) - live
         self.near, self.far = live - far, far
         self._next_far = {node: at for node, at in self._next_far.items() if node in far - joined}
-        self._pending_requests = {
-            slot: (node, at) for slot, (node, at) in self._pending_requests.items() if node in far
-        }
+        self.forget_requests(departed)
         if joined - far:
             self._next_near = min(self._next_near, now)
 
@@ -76,22 +81,33 @@ class SyncSchedule:
                 peers.append(peer)
         return peers
 
-    def should_request_slot(self, peer: NodeId, slot: int, now: float) -> bool:
+    def should_request_slot(self, peer: NodeId, slot: int, synced: Container[NodeId], now: float) -> bool:
         """Return True if this peer should be asked for missing data of the slot.
 
         A near peer is always asked. Other peers are not asked while an answer about this slot is outstanding.
+        synced: peers that this node has been in sync with.
         """
         if peer in self.near:
             return True
         if now < self._pending_requests.get(slot, (peer, 0.0))[1]:
             return False
-        self._pending_requests[slot] = (peer, now + FAR_REPLY_TIMEOUT)
+        self._pending_requests[slot] = (peer, now + (FAR_REPLY_TIMEOUT if peer in synced else CATCH_UP_REPLY_TIMEOUT))
         return True
 
-    def on_response(self, peer: NodeId, slot: int) -> None:
+    def on_response(self, peer: NodeId, slot: int, now: float) -> None:
         """Record that the peer has sent envelopes of the slot."""
         if self._pending_requests.get(slot, ("", 0.0))[0] == peer:
-            del self._pending_requests[slot]
+            self._pending_requests[slot] = (peer, now + REPLY_GAP)
+
+    def on_snapshot(self, slot: int) -> None:
+        """Record that a snapshot of the slot has arrived, so that what follows it can be requested."""
+        self._pending_requests.pop(slot, None)
+
+    def forget_requests(self, peers: Container[NodeId]) -> None:
+        """Expect no further answers from these peers."""
+        self._pending_requests = {
+            slot: (peer, deadline) for slot, (peer, deadline) in self._pending_requests.items() if peer not in peers
+        }
 
     def get_snapshot_interval(self, peer: NodeId) -> float:
         """Return the seconds between two offers of a snapshot to this peer."""

@@ -219,6 +219,7 @@ class Replicator:
     def merge_snapshot(self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]]) -> None:
         """Merge another replica's snapshot. rows: see `Ledger.merge_snapshot`."""
         changes, dropped = self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot, rows)
+        self.sync_schedule.on_snapshot(snapshot.slot)
         if dropped:
             self._on_gone(snapshot.slot, dropped)
         self._report_changes(snapshot.slot, changes)
@@ -305,7 +306,8 @@ class Replicator:
         match message:
             case messages.Envelopes(items, more):
                 self._apply_envelopes(sender, items, now)
-                if more:
+                if more:  # the answer has reached its limit, and the remaining slots must be requested again
+                    self.sync_schedule.forget_requests({sender})
                     self._effects.append(Send(sender, messages.Digest(b"")))
             case messages.StoredAck(items):
                 self._handle_ack(sender, items)
@@ -351,7 +353,7 @@ class Replicator:
                     self.boot_reused |= item.seq > self.ensure_ledger(item.slot).heads.get(item.author, 0)
                     continue
                 changes = self.ensure_ledger(item.slot).apply_envelope(item)
-                self.sync_schedule.on_response(sender, item.slot)
+                self.sync_schedule.on_response(sender, item.slot, now)
             except SequenceGap:
                 self._request_missing(sender, item.slot, now)
                 continue
@@ -413,7 +415,7 @@ class Replicator:
             for slot, digest in slots.items()
             if self.placement.is_valid_slot(slot)
             and (slot not in self.ledgers or self.ledgers[slot].hash != digest)
-            and self.sync_schedule.should_request_slot(sender, slot, self._now)
+            and self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now)
         }
         for slot, ledger in self.ledgers.items():
             if slot not in slots and ledger.heads and self.me in (h := holders(slot)) and sender in h:
@@ -439,7 +441,7 @@ class Replicator:
                 ranges.extend((slot, str(a), first, last) for a, first, last in lacking)
             if answer and antientropy.is_behind_peer(local_heads, peer_heads):
                 behind = True
-                if self.sync_schedule.should_request_slot(sender, slot, self._now):
+                if self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
                     wanted[slot] = _copy_heads(local_heads)
         if answer and not behind:  # a far peer that writes all the time is never quite equal
             self.synced |= {sender} & self.sync_schedule.far
