@@ -60,12 +60,12 @@ class RecordFilter(msgspec.Struct):
 
     def count_dropped_records(self, values: Iterable[Any]) -> list[Dropped]:
         """Count the dropped records with these values, by reason."""
-        if not self.incomparable:
-            dropped = list(values)
+        dropped = list(values)
+        if not self.incomparable and {list, dict}.isdisjoint(map(type, dropped)):
             return [Dropped(self.drop_reason, len(dropped), expected=True)] if self.drop_reason and dropped else []
         counts: collections.Counter[str] = collections.Counter()
         examples: dict[str, str] = {}
-        for value in values:
+        for value in dropped:
             reason = self._explain_drop(value)
             counts[reason] += 1
             examples.setdefault(reason, "" if value in (None, "") else str(value))

@@ -9,6 +9,7 @@ has one ASCII form, an IPv4 address as four decimal numbers, and an IPv6 address
 import contextlib
 import ipaddress
 import re
+import unicodedata
 from collections.abc import Iterable, Iterator
 from typing import Any
 from urllib.parse import unquote
@@ -72,7 +73,7 @@ def parse_hosts(address: str) -> list[str]:
     assert authority is not None
     http = (authority[1] or "").lower() in ("http", "https")
     user, _, servers = authority[2].rpartition("@")
-    if not _USER.fullmatch(user):
+    if not _USER.fullmatch(user) or _hides_delimiter(user):
         raise InvalidHost(f"…@{servers}")  # the user may come with a password
     hosts = []
     for text in [servers] if http else servers.split(","):
@@ -81,6 +82,12 @@ def parse_hosts(address: str) -> list[str]:
             raise InvalidHost(text)
         hosts.append(normalize_host(server["ipv6"] or server["name"], http=http))
     return hosts
+
+
+def _hides_delimiter(text: str) -> bool:
+    """Check for a character that Unicode normalization turns into a delimiter of URLs, such as a fullwidth slash."""
+    others = "".join(character for character in text if not character.isascii())
+    return not set("/?#@:").isdisjoint(unicodedata.normalize("NFKC", others))
 
 
 def has_parent_segment(path: str) -> bool:

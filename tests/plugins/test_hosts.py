@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from pymongo.errors import InvalidURI
 from pymongo.uri_parser import parse_uri
@@ -194,6 +194,7 @@ def test_bucket_and_region_cannot_change_the_url_of_the_store(options: dict[str,
 
 
 @given(st.lists(st.sampled_from([*"ab1.:@,/\\#?%[]\0\t ßü\u3002\uff0f", "%2e", "%40", "::1", ".test"]), max_size=7))
+@example(["\uff0f", "@"])
 def test_each_driver_reads_an_accepted_url_as_the_check_does(parts: list[str]) -> None:
     def looked_up(host: Any) -> str:
         return str(host.encode("idna").decode().removesuffix("."))

@@ -157,6 +157,14 @@ async def test_both_paths_read_polluted_json_lines_alike(
     await compare_paths(JsonlSource, content, _GOOD_JSON + b"\n", data, types=types)
 
 
+@pytest.mark.parametrize("value", [b'{"a": 1}', b"[1]"])
+async def test_a_nested_cursor_value_is_reported_also_if_it_is_the_only_odd_one(tmp_path: Path, value: bytes) -> None:
+    (tmp_path / "x").write_bytes(b'{"id": 1}\n{"id": -1}\n{"id": %b}\n' % value)
+    request = {"mode": "incremental", "since": Since("id", 0)}
+    copy = await copy_to_parquet(JsonlSource, JsonlSource.Options(path="x"), tmp_path, request=request, paths=[False])
+    assert copy.dropped == {"not above the cursor": 1, "no value in 'id' that can be compared with the cursor": 1}
+
+
 @settings(generated, max_examples=15)
 @given(st.lists(RECORDS, min_size=1, max_size=30))
 async def test_the_columns_have_the_values_that_python_reads(records: list[dict[str, Any]]) -> None:
