@@ -108,11 +108,13 @@ sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
 
 chaos: $(VENV)/ready
-	CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
+	CAMPAIGN=1 $(PYTEST) tests/sim/test_simulation.py tests/sim/test_drain.py tests/sim/test_regions.py tests/sim/test_regions_pause.py
+	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
 		tests/scenarios/test_site_network.py \
 		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
 
 fuzz: $(VENV)/ready
+	$(PYTEST) -m hypothesis --hypothesis-profile=explore $(PYTEST_ARGS)
 	$(PIP) --no-build-isolation --editable '.[fuzz]'
 	$(BIN)/python -m tests.fuzz.campaign --updates $(FUZZ_UPDATES) --seed $(SEED)
 	for target in $$($(BIN)/python -m tests.fuzz.targets); do \

@@ -13,6 +13,7 @@ import pytest
 
 from sharding.ids import parse_task_id
 from sharding.slots import get_region
+from tests.repetitions import choose_seed
 from tests.scenarios import flights, ledgers
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Node, submit_task, wait_for_end, wait_for_records, wait_until
@@ -20,7 +21,6 @@ from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_regions import ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "60"))
-SEED = int(os.environ.get("SCENARIO_SEED", "0"))
 DELAY, LOSS = 0.06, 0.01
 BACKLOG, LINES = 4_000, 100
 """Tasks that a cut region takes, and how many go in one request;"""
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, fligh
 
 
 def make_seeded_rng() -> random.Random:
-    seed = SEED or random.SystemRandom().randrange(1, 1 << 31)
+    seed = choose_seed()
     print(f"SCENARIO_SEED={seed} CHAOS_SECONDS={SECONDS}")
     return random.Random(seed)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.faults import FAULTS, SMALL_DISK, FaultContext, mount_small_disk
 from tests.scenarios.load import Load
@@ -21,7 +22,6 @@ from tests.scenarios.rights import needs_networks
 from tests.scenarios.versions import build_later_version
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
-SEED = int(os.environ.get("SCENARIO_SEED", "0"))
 MIXED = bool(os.environ.get("CHAOS_MIXED"))
 SHORT_SECONDS = 9.0
 SHORT = [("bridge", 3), ("kill-all", 3), ("old-backup", 3)]
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, fligh
 
 @pytest.mark.parametrize(("fault", "nodes"), FULL if SECONDS else SHORT)
 async def test_nothing_is_lost(tmp_path: Path, fault: str, nodes: int) -> None:
-    seed = SEED or random.SystemRandom().randrange(1, 1 << 31)
+    seed = choose_seed()
     seconds = SECONDS or SHORT_SECONDS
     print(f"SCENARIO_SEED={seed} CHAOS_SECONDS={seconds} CHAOS_FAULTS={fault} CHAOS_NODES={nodes}")
     rng = random.Random(seed)

@@ -1,7 +1,6 @@
 """Disks that are full, and logs that are damaged."""
 
 import hashlib
-import os
 import random
 import shutil
 import signal
@@ -13,11 +12,12 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
+from tests.repetitions import choose_seed
 from tests.scenarios import ledgers
 from tests.scenarios.mesh import Mesh, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.rights import mount_tmpfs, needs_mounts
 
-SEED = int(os.environ.get("SCENARIO_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
+SEED = choose_seed()
 
 pytestmark = pytest.mark.processes
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
     Mesh,
@@ -25,8 +26,7 @@ from tests.scenarios.mesh import (
     wait_until,
 )
 
-ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "3"))
-SEED = int(os.environ.get("SCENARIO_SEED", "0"))
+ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "2"))
 STOP = float(os.environ.get("SCENARIO_STOP", "20"))
 
 pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
 
 @pytest.mark.parametrize("turn", range(ROUNDS))
 async def test_rows_are_exact_with_one_node_killed_and_one_stopped(tmp_path: Path, turn: int) -> None:
-    seed = SEED + turn if SEED else random.SystemRandom().randrange(1, 1 << 31)
+    seed = choose_seed(turn)
     print(f"SCENARIO_SEED={seed} CHAOS_ROUNDS=1 SCENARIO_STOP={STOP}")
     rng = random.Random(seed)
     flights.copy_source(tmp_path / "root")

@@ -1,6 +1,5 @@
 """Nodes that leave in order and join while a collection runs, and the question who answers for a task."""
 
-import os
 import random
 import signal
 from pathlib import Path
@@ -8,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import ProblemError
+from tests.repetitions import choose_seed
 from tests.scenarios import flights
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import (
@@ -64,7 +64,7 @@ async def test_a_node_leaves_and_another_joins_in_mid_run(tmp_path: Path) -> Non
 @flights.needs_flights
 async def test_all_are_restarted_one_after_another(tmp_path: Path) -> None:
     """Nothing is refused that a retry on the next node does not get, and nothing is lost."""
-    seed = int(os.environ.get("SCENARIO_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
+    seed = choose_seed()
     print(f"SCENARIO_SEED={seed}")
     async with Mesh(tmp_path) as mesh:
         async with Load(mesh, random.Random(seed), seconds=15, every=8, strict=True) as load:

@@ -21,6 +21,7 @@ import pytest
 from yarl import URL
 
 from tests.plugins.databases import ScratchDatabase
+from tests.repetitions import choose_seed
 from tests.scenarios.mesh import Node, wait_until
 from tests.scenarios.net import DROP, REJECT, NetMesh
 from tests.scenarios.rights import needs_networks
@@ -29,7 +30,7 @@ from tests.servers import run_postgresql
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.root, needs_networks]
 CUT_SECONDS = float(os.environ.get("SITE_CUT_SECONDS", "0"))
-SEED = int(os.environ.get("SCENARIO_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
+SEED = choose_seed()
 MAIN, SITES = ("a", "b", "c"), ("berlin", "paris", "rome")
 PATIENCE = 300
 """Seconds for which the test waits for anything."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.repetitions import list_seeds
 from tests.sim import faults
 from tests.sim.world import World
 
@@ -74,7 +75,7 @@ class DrainWorld(World):
         assert not core.leases.is_vote_needed, "it still votes on leases"
 
 
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", list_seeds(suite=3, campaign=8))
 def test_a_drained_node_is_scrapped_without_loss(seed: int) -> None:
     world = DrainWorld(seed, seconds=30.0, faults=FAULTS, counted=False)
     print(f"seed {seed} faults={world.enabled}")

@@ -9,12 +9,13 @@ import pytest
 from gossip.identity import NodeId
 from node.core.protocol.messages import Envelopes, ReplicaMessage, SnapshotChunk
 from sharding.slots import get_region
+from tests.repetitions import list_seeds
 from tests.sim.node import SimNode
 from tests.sim.patching import apply_patches, wrap_attribute
 from tests.sim.regions import REGIONS, WAN_LINK, MultiRegionWorld
 from tests.sim.world import World
 
-SEEDS = range(1, 6)
+SEEDS = list_seeds(suite=2, campaign=5)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -191,7 +192,7 @@ def test_tasks_of_a_vanished_region_are_kept_and_run_by_all(seed: int) -> None:
         assert sum(node.find_entry(task.slot, task.batch) is not None for node in planet.world.members) >= 3
 
 
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", list_seeds(suite=2, campaign=6))
 def test_invariants_hold_under_faults_in_three_regions(seed: int) -> None:
     """All that one region must bear: cuts of any shape, crashes, lost disks, wrong clocks."""
     world = World(seed, nodes=6, regions=REGIONS, slots=8, counted=False)

@@ -13,6 +13,7 @@ from node.core.protocol.jobs import Job
 from node.core.task_view import TaskReader
 from sharding.ids import TaskId
 from sharding.slots import get_region
+from tests.repetitions import list_seeds
 from tests.sim import faults
 from tests.sim.model import ModelRunner
 from tests.sim.node import SimNode
@@ -21,7 +22,7 @@ from tests.sim.regions import REGIONS, MultiRegionWorld
 from tests.sim.workload import SubmittedTask
 from tests.sim.world import World
 
-SEEDS = range(1, 4)
+SEEDS = list_seeds(suite=1, campaign=3)
 PAUSE = {"on_partition": "pause"}
 TTL = 5.0
 
@@ -213,7 +214,7 @@ def test_an_executor_in_another_region_stops_in_a_cut_and_goes_on_after_it(seed:
     assert watch.ran_in(tasks, since=cut) == {"us"}
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_job_runs_twice_under_faults(seed: int) -> None:
     """All faults but a disk that forgets promises, of which `node.leases` says that it must not be."""
     names = tuple(name for name in faults.NAMES if name != "older copy")

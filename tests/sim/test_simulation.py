@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.repetitions import list_seeds
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
 
-SEEDS = int(os.environ.get("SIM_SEEDS", "30"))
-FIRST = int(os.environ.get("SIM_SEED", "1"))
+SEEDS = list_seeds(suite=10, campaign=30)
 FAILED_ONCE = (89,)
 """89: another steward's outcomes arrive while a part of their batch is not durable yet."""
 ROOT = Path(__file__).parents[2]
@@ -52,7 +52,7 @@ def beside() -> Iterator[WorldRunner]:
     worlds.close()
 
 
-@pytest.mark.parametrize("seed", sorted({*range(FIRST, FIRST + SEEDS), *FAILED_ONCE}))
+@pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE}))
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.run_seed(seed).failure is None
