@@ -57,7 +57,7 @@ from node.problems import Refused
 from node.remote.buffer_sink import BufferSink
 from node.spec import connections
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
-from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, writes_into_source
+from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, list_namesakes, writes_into_source
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
@@ -277,7 +277,7 @@ class JobPlugins:
             return BufferSink(self.job, self._host.ask, table)
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
-            self._refuse_own_tables(table)
+            await self._refuse_own_tables(table)
         if plugin_class.routes_changes and not self.job.legacy and self.follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
             sink = await plugin_class.create_change_sink(
@@ -287,13 +287,28 @@ class JobPlugins:
                 return sink
         return await self._initialize_sink(table)
 
-    def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
+    async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
         """A connection may have changed since the task was checked. Version 1.0.0 allowed such tasks."""
         if self.job.key.kind not in ("plan", "solo", "shard") or self.job.legacy:
             return
         source = {"table": self.stream_name} | self.spec.source
         if writes_into_source(source, sink, lambda at: used.info if (used := self.read_connection(at)) else None):
             raise Permanent(f"{OWN_TABLES} reads; {OWN_TABLES_REMEDY}", code="options")
+        if self.job.key.kind != "shard" and await self._reaches_source_table(source, sink):
+            raise Permanent(f"{OWN_TABLES} reads, in the same database; {OWN_TABLES_REMEDY}", code="options")
+
+    async def _reaches_source_table(self, source: dict[str, Any], sink: dict[str, Any]) -> bool:
+        """Ask the databases, because one server or file can have several addresses."""
+        from plugins.sql.connection import SqlOptions
+        from plugins.sql.identity import is_same_table
+
+        for schema, read, written in list_namesakes(source, sink):
+            _, source_context = self.prepare_source()
+            _, sink_context = self._prepare_sink_table(sink)
+            is_sql = isinstance(source_context.options, SqlOptions)
+            if is_sql and await is_same_table(source_context, sink_context, (read, written), schema):
+                return True
+        return False
 
     @property
     def writes_to_buffer(self) -> bool:

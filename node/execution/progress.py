@@ -16,6 +16,7 @@ from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_mi
 from node.execution.dead_letters import DeadLetters, add_digests
 from node.execution.plugins import Cadence, JobPlugins
 from node.execution.records import list_cursor_values, list_first_records
+from node.spec.effective import deletes_rows
 from state.facts import (
     STAGES,
     BoundNames,
@@ -198,7 +199,16 @@ class ShardProgress:
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
+        if self.counts.dead and self._job.mode == "full" and self._job.replaces:
+            self._warn_of_deleted_rows()
         return merge_schema_changes(self._live.warnings, self._plugins.notices.warnings)
+
+    def _warn_of_deleted_rows(self) -> None:
+        if any(table.get("mode") == "upsert" and deletes_rows(table) for table in self._plugins.spec.sink):
+            self._plugins.warn(
+                "on_delete also deletes or marks the earlier rows of records that became dead letters; to get them "
+                "back, correct the records and run the task again"
+            )
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""

@@ -10,6 +10,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     plugins      checks plugin names, options, secrets and paths
     fields       checks that the transforms leave the fields that a sink needs
     placeholders refuses placeholders that nothing fills in
+    leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source
     problems     collects the errors of a task; finds the fields in which two specs differ
     effective    decodes stored specs and applies later changes; says where a run starts

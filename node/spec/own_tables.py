@@ -1,6 +1,7 @@
 """Finds a sink that would write into the tables that its source reads."""
 
 import posixpath
+import re
 from collections.abc import Callable
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -12,18 +13,38 @@ from node.spec.streams import PLACEHOLDER
 OWN_TABLES = "would write into the tables that the source"
 OWN_TABLES_REMEDY = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}
+_PARENTHESES = re.compile(r"\([^()]*\)")
+_QUERY_TABLE = re.compile(r"""\b(?:from|join)\s+(?:["`]?(\w+)["`]?\.)?["`]?(\w+)""", re.IGNORECASE)
 
 
 def writes_into_source(
     source: PluginTable, sink: PluginTable, find_connection: Callable[[PluginTable], ConnectionInfo | None]
 ) -> bool:
-    """Compare the addresses of two databases and the names of the tables. An alias of a server is not noticed."""
+    """Compare the addresses of two databases and the names of the tables. Only a run notices an alias of a server."""
     read = source.get("table") or source.get("collection") or PLACEHOLDER
     written = str(sink.get("table") or sink.get("collection")).replace(PLACEHOLDER, str(source.get("stream") or read))
     if source.get("query") or written.lower() != read.lower():
         return False
     place = _locate_schema(source, find_connection(source))
     return place == _locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
+
+
+def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
+    """List the tables of an SQL source that have the name of the sink's table, as (schema, name, name in the sink).
+
+    Empty names stand for all tables. Subqueries do not count, because they may look up what the sink already has.
+    """
+    tables = [(source.get("schema"), source.get("table") or PLACEHOLDER)]
+    if query := source.get("query"):
+        while _PARENTHESES.search(query):
+            query = _PARENTHESES.sub(" ? ", query)
+        tables = [(schema or None, name) for schema, name in _QUERY_TABLE.findall(query)]
+    namesakes = []
+    for schema, name in tables:
+        written = str(sink["table"]).replace(PLACEHOLDER, source.get("stream") or name)
+        if written.lower() == name.lower():
+            namesakes.append((schema, name.replace(PLACEHOLDER, ""), written.replace(PLACEHOLDER, "")))
+    return namesakes
 
 
 def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:

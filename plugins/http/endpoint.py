@@ -68,7 +68,10 @@ class EndpointReader:
             return ApiPage(size=len(response.body))
         self._check_readable(response)
         items = extract_items(response, self._path, first=not state)
+        count = len(items)
         items, following = self._paging.advance_page(state, response, items)
+        if warning := self._paging.compare_totals(state, following, response, count):
+            self._client.context.warn(warning)
         if following is not None and "url" in following:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
         records, rejected = split_items(items, self._endpoint.columns, text=response.format == "csv")

@@ -17,6 +17,9 @@ read again, from the first record that was not taken:
 
 If the second reading brings nothing new, the pages of this source simply differ in size. `"steady"` records that, and
 short pages are not read again. `"full"` is the largest number of records in one page so far.
+
+Sources that shrink. If the API gives a total, `"total"` keeps it, and `"read"` counts the records behind a cursor. A
+total that falls between numbered pages, or that a cursor does not reach, is a warning: totals may be estimates.
 """
 
 import zlib
@@ -88,6 +91,36 @@ class Paginator:
                 self._check_last_number(state, response, len(items))
             return taken, next_state
         return items, self._advance_by_link(state, response, len(items))
+
+    def compare_totals(self, state: PageState, following: PageState | None, response: HttpResponse, count: int) -> str:
+        """Return a warning if the API's total shows that records were missed, or "". Notes the total in `following`.
+
+        `count`: the records of this page. A total that is not above it may only describe the page.
+        """
+        hints = _find_paging_hints(response, "", count)
+        total = next((value for path, value in hints if _is_total_count(path, value)), None)
+        earlier = state.get("total", 0 if state else total)
+        if not earlier or self.kind == "once":
+            return ""
+        lowest = min(earlier, total or earlier)
+        if self.kind in ("page", "offset"):
+            if following is not None:
+                following["total"] = total or earlier
+            if lowest == earlier:
+                return ""
+            return (
+                "the API's total fell while its pages were read, so records may have moved to a page that was already "
+                "read; collect them again with a full run, or page by a cursor"
+            )
+        read = state.get("read", 0) + count
+        if following is not None:
+            following.update(total=lowest, read=read)
+        elif read < lowest and self._more is None:
+            return (
+                f"the pages ended after {read:,} records, but the API reports {lowest:,}; ask for less at once, for "
+                "example with window. If the total is wrong, say with the option has_more when the pages end"
+            )
+        return ""
 
     def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""

@@ -101,6 +101,13 @@ def format_post_images(name: str) -> str:
     return f"`db.runCommand({{collMod: {json.dumps(name)}, changeStreamPreAndPostImages: {{enabled: true}}}})`"
 
 
+async def _can_read_oplog(database: Database) -> bool:
+    with _skip_if_refused():
+        await database.client.local["oplog.rs"].find_one({}, {"ts": 1})
+        return True
+    return False
+
+
 async def list_warnings(
     database: Database, entries: Mapping[str, Mapping[str, Any]], changes: ChangeContext
 ) -> list[str]:
@@ -109,6 +116,11 @@ async def list_warnings(
     options = {name: entry.get("options", {}) for name, entry in entries.items()}
     if not info.identity and changes.whole_transactions:
         warnings.append("this is a sharded cluster, so the mirror may briefly show a part of a transaction")
+    if info.identity and not await _can_read_oplog(database):
+        warnings.append(
+            "the user may not read the oplog, so the task cannot notice that the server was restored from a backup; "
+            "give the user the role `clusterMonitor`, and `read` on the database `local`"
+        )
     if info.wire_version < WIRE_VERSION_5:
         warnings += [
             f"collection {name} is capped, and a server before 5.0 does not log which documents it removes there"

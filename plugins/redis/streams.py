@@ -1,7 +1,8 @@
 """Reads the entries of a Redis stream.
 
 A position is `[id, number]`: the last entry, and how many entries the stream had when it was added. Redis counts all
-entries that were ever added. So the source notices if entries were removed before it could read them.
+entries that were ever added. So the source notices if entries were removed before it could read them. Before
+version 7, Redis has no such count, and the source only notices that the last entry that it read is gone.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Dropped, Schema, Stream
+from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
 from collect_node.plugin.options import Idle, about, formerly
 from plugins.messages import to_idle_seconds
 from plugins.redis.connection import (
@@ -25,6 +26,7 @@ from plugins.redis.connection import (
 
 POLL_INTERVAL = 1.0
 """Seconds to wait for new entries before checking again."""
+REMOVED = "removed from the stream before it was read"
 
 
 class RedisStreamOptions(RedisOptions, kw_only=True):
@@ -43,6 +45,10 @@ class _StreamPosition(NamedTuple):
 
     id: str
     number: int
+
+
+def _parse_id(entry_id: str) -> list[int]:
+    return [*map(int, entry_id.split("-"))]
 
 
 class RedisStream(RedisBaseSource[RedisStreamOptions]):
@@ -68,26 +74,47 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             start = _StreamPosition("0-0", removed) if options.initial_snapshot else last
             current = _StreamPosition(*checkpoint) if checkpoint else start
             if checkpoint is None or removed > current.number:
-                lost = [Dropped("removed from the stream before it was read", removed - current.number, expected=True)]
+                lost = [Dropped(REMOVED, removed - current.number, expected=True)]
                 current = current._replace(number=max(removed, current.number))
                 yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
                 position = list(current)
             last_entry_at, max_records = clock(), context.batch_records
             while clock() - last_entry_at < to_idle_seconds(options.idle_timeout):
-                reply: Any = await redis.xread(
-                    {options.key: current.id}, count=max_records, block=int(POLL_INTERVAL * 1000)
-                )
-                if not reply:
+                records, current, missed = await self._read_entries(redis, current, max_records)
+                if not (records or missed):
                     cancellation.raise_if_cancelled()
                     continue
-                entries = reply[0][1]
-                decode = build_decoder(self.context)
-                records = [{"_id": decode_value(name), **decode_fields(fields, decode)} for name, fields in entries]
-                current = _StreamPosition(records[-1]["_id"], current.number + len(records))
                 size = len(msgspec.json.encode(records))
-                yield Batch(options.stream, records, position, list(current), size)
+                yield Batch(options.stream, records, position, list(current), size, dropped=missed)
                 position, last_entry_at = list(current), clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
+
+    async def _read_entries(
+        self, redis: Client, start: _StreamPosition, limit: int
+    ) -> tuple[list[Record], _StreamPosition, list[Dropped]]:
+        """Return the entries after `start`, the position after them, and those that were removed unread."""
+        info: Any = await redis.xinfo_stream(self.options.key)
+        reply: Any = await redis.xread({self.options.key: start.id}, count=limit, block=int(POLL_INTERVAL * 1000))
+        decode = build_decoder(self.context)
+        entries = reply[0][1] if reply else []
+        records = [{"_id": decode_value(name), **decode_fields(fields, decode)} for name, fields in entries]
+        last_id = _parse_id(decode_value(info["last-generated-id"]))
+        missed = 0
+        if "entries-added" not in info:
+            first_id = _parse_id(decode_value(info["first-entry"][0])) if info["first-entry"] else last_id
+            if [0, 0] < _parse_id(start.id) < first_id:
+                self.context.warn(
+                    "the stream was trimmed past the last entry that was read, so entries may be missing; keep more "
+                    "entries, or use Redis 7, which counts them"
+                )
+        elif len(records) < limit and _parse_id(start.id) <= last_id:  # all that is left up to `last_id` has been read
+            read = sum(_parse_id(decode_value(name)) <= last_id for name, _ in entries)
+            missed = max(0, int(info["entries-added"]) - start.number - read)
+        else:
+            missed = max(0, int(info["entries-added"]) - int(info["length"]) - start.number)
+        end_id = decode_value(entries[-1][0]) if entries else start.id
+        end = _StreamPosition(end_id, start.number + len(records) + missed)
+        return records, end, [Dropped(REMOVED, missed, expected=True)] if missed else []
 
     async def _read_stream_info(self, redis: Client) -> tuple[_StreamPosition, int]:
         """Return the last entry, and how many entries the stream has."""

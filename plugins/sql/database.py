@@ -332,6 +332,21 @@ class Database(abc.ABC):
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()
 
+    async def explain_hidden_transactions(self) -> str:
+        """Say why `find_open_transactions` misses transactions that can commit late; "" if it does not."""
+        return ""
+
+    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:  # noqa: ARG002 -- for others
+        """Say why writes to a table cannot be rolled back, with the remedy; "" if they can."""
+        return ""
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:  # noqa: ARG002 -- for others
+        """Return what is equal for one table at all addresses of a running server, and differs for its clones.
+
+        An empty `name` identifies the schema. The result is empty if it is not known.
+        """
+        return ()
+
     @abc.abstractmethod
     async def execute(self, statement: str, *values: Any) -> None:
         """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""

@@ -459,6 +459,27 @@ class Mysql(ServerDatabase):
                 return f"{other} has the engine {engine}, which has no snapshots; use InnoDB"
         return ""
 
+    async def explain_hidden_transactions(self) -> str:
+        return "the server does not show which rows open transactions have written"
+
+    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:
+        """A table that does not exist yet gets the default engine."""
+        engine_of_table = _TABLES.format(columns="engine") + _NAMED
+        statement = f"SELECT coalesce(({engine_of_table} LIMIT 1), @@default_storage_engine)"
+        [[engine]] = await self.fetch_rows(statement, schema, name)
+        if engine.lower() in SNAPSHOT_ENGINES:
+            return ""
+        remedy = f"ALTER TABLE {self.quote_table(schema, name)} ENGINE = InnoDB"
+        return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """The end of a UUID holds the server's hardware address, and a number that it draws when it starts."""
+        [[*server, database, ignores_case]] = await self.fetch_rows(
+            "SELECT @@hostname, @@port, @@datadir, RIGHT(UUID(), 17), DATABASE(), @@lower_case_table_names"
+        )
+        table = self.quote_table(schema or database, name)
+        return (*server, table.lower() if int(ignores_case) else table)
+
     async def begin_snapshot(self) -> None:
         await self.execute(_READ_SETTINGS)
         await self.renew_snapshot()

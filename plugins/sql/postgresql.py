@@ -215,6 +215,23 @@ class Postgresql(ServerDatabase):
                 raise
             return ()
 
+    async def explain_hidden_transactions(self) -> str:
+        [[is_standby, sees_locks]] = await self.fetch_rows(
+            "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
+            "AND has_table_privilege('pg_stat_activity', 'SELECT') "
+            "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
+        )
+        if is_standby:
+            return "a standby does not show the open transactions of its primary"
+        return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """Do not use the system identifier: a server that was restored from a backup has the same one."""
+        place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"
+        statement = f"SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), {place}::text"
+        [row] = await self.fetch_rows(statement, self.quote_table(schema, name) if name else schema)
+        return tuple(row) if row[2] else ()
+
     async def execute(self, statement: str, *values: Any) -> None:
         async with self._ensure_transaction():
             await self._connection.execute(_number_placeholders(statement), *values)

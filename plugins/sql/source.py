@@ -244,6 +244,11 @@ class SqlSource(Source[SqlSourceOptions]):
             return UpperBound(since.value, max_time)
         if since.lag:  # the overlap stays at the cursor if the newest rows were deleted
             top = ordering.pick_higher(top, since.value)
+        elif since.value is None and (reason := await db.explain_hidden_transactions()):
+            self.context.warn(
+                f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
+                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+            )
         pending = msgspec.convert(request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
         horizon = await find_horizon(db, [table.source for table in relations], top, pending)
         if (still_pending := horizon and horizon.pending) != pending:

@@ -189,6 +189,8 @@ class ShardWriter(SinkPart):
             self.schemas.check_column_names(name, ())
             if self._key and not self.schemas.site:
                 await self.ownership.record_existing_rows(name)
+            if not self._key and (reason := await self.db.explain_missing_rollback(self.schemas.schema, name)):
+                self.schemas.context.warn(f"a crash can store records twice: {reason}")
             async with self.db.transaction():
                 if not (self._key or self.schemas.site):
                     await self.state.claim_table(name)

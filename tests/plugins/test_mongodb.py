@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from bson import Binary, Code, Decimal128, Int64, MinKey, ObjectId, Regex, Timestamp
 from bson.datetime_ms import DatetimeMS
-from pymongo import MongoClient
+from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import ConfigurationError
 
 from collect_node.plugin import (
@@ -34,10 +34,12 @@ from collect_node.plugin import (
     SinkContext,
     build_schema,
 )
+from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.connection import translate_mongo_errors
+from plugins.mongodb.server import list_warnings
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.mongodb.values import decode_documents, from_position, to_position
@@ -461,3 +463,19 @@ def test_a_server_that_is_starting_is_tried_again() -> None:
     options = MongoSource.Options(url="mongodb://127.0.0.1/shop", collection="orders")
     with pytest.raises(Retryable, match="may still be starting"), translate_mongo_errors(options):
         raise ConfigurationError("Sessions are not supported by this MongoDB deployment")
+
+
+@pytest.mark.slow
+async def test_a_user_who_cannot_notice_a_restore_is_warned(tmp_path: Path) -> None:
+    key = tmp_path / "key"
+    key.write_text("sharedkey")
+    key.chmod(0o600)
+    with run_mongodb(tmp_path, f"--keyFile={key}") as url:
+        async with AsyncMongoClient[Any](url) as client:
+            await client.admin.command("createUser", "root", pwd="right", roles=["root"])
+        async with AsyncMongoClient[Any](url.replace("//", "//root:right@")) as client:
+            await client.admin.command("createUser", "ann", pwd="right", roles=[{"role": "read", "db": "shop"}])
+            assert await list_warnings(client.shop, {}, ChangeContext()) == []
+        async with AsyncMongoClient[Any](url.replace("//", "//ann:right@")) as client:
+            (warning,) = await list_warnings(client.shop, {}, ChangeContext())
+    assert "`read` on the database `local`" in warning

@@ -202,3 +202,22 @@ async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
     reading = asyncio.create_task(collect_batches(kind, redis, key="orders", idle_timeout=10))
     with pytest.raises(asyncio.CancelledError):
         await reading
+
+
+@pytest.mark.parametrize("batch_records", [2, 100])
+async def test_entries_that_are_removed_during_a_run_are_counted(redis: str, client: Any, batch_records: int) -> None:
+    client.xadd("orders", {"id": "first"})
+    source = RedisStream()
+    await source.initialize(make_context(RedisStream.Options(url=f"{redis}/5", key="orders", idle_timeout=0.5)))
+    context = CollectContext(request=make_request(), shard=ShardPlan(key="0"), batch_records=batch_records)
+    read = 0
+    dropped = 0
+    async for batch in source.collect(context):
+        if batch.records and not read:
+            ids = [client.xadd("orders", {"id": number}) for number in range(10)]
+            client.xtrim("orders", maxlen=7, approximate=False)
+            client.xdel("orders", ids[5], ids[9])
+        read += len(batch.records)
+        dropped += sum(drop.count for drop in batch.dropped)
+    await source.shutdown()
+    assert (read, dropped) == (6, 5)

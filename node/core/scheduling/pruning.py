@@ -48,7 +48,7 @@ def _get_finished_ms(task: LiveTask, name: str) -> int:
 
 def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
     """Return the oldest of these runs, up to the first that is still needed."""
-    old = set(names) - set(_find_late_unfinished_runs(task.facts))
+    old = set(names) - set(find_late_unfinished_runs(task.facts))
     needed = {request.origin for request in task.desired.requests if not task.has_run_ended(request.run)}
     needed.add(max(task.facts.runs.keys() - task.replay_runs, default=""))
     for name, run in sorted(task.facts.runs.items(), reverse=True):
@@ -62,7 +62,7 @@ def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
     return list(takewhile(lambda name: name not in needed, sorted(old)))
 
 
-def _find_late_unfinished_runs(task: TaskFacts) -> list[str]:
+def find_late_unfinished_runs(task: TaskFacts) -> list[str]:
     """Return the pruned runs that became known late, and whose end may still arrive."""
     facts = ((name, merge.pick_run_fact(run.facts)) for name, run in sorted(task.runs.items()))
     return [name for name, fact in facts if fact and fact.state == "running" and is_run_pruned(task.summaries, name)]
@@ -80,7 +80,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         replaces=_merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before),
         through=_merge_by_max([*(earlier.through for earlier in before), *writers]),
         last=max([*names, *(earlier.last for earlier in before)]),
-        unfinished=_find_late_unfinished_runs(task_facts),
+        unfinished=find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
         streams=[*collect_stream_states(old).values()],
         names=merge_task_names(old) or None,

@@ -63,6 +63,7 @@ from node.spec import credentials
 from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
+from node.spec.leftovers import list_leftover_warnings
 from node.spec.model import RequestBody
 from node.spec.streams import get_stream_label, matches_stream
 from plugins.registry import Registry
@@ -371,6 +372,9 @@ class TaskChanger:
         for command in commands:
             if isinstance(command, StartRun) and call.arguments.accept_new:
                 task.warnings += explain_acceptance(command, reader)
+        if call.action == "replace" and (before.run is not None or "sites" in before.spec):
+            earlier = msgspec.convert(before.spec, TaskSpec)
+            task.warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
                 task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))

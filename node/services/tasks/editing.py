@@ -19,6 +19,7 @@ from node.services.tasks.site_commands import require_same_kind
 from node.services.tasks.submit import TaskSubmits
 from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
+from node.spec.leftovers import list_leftover_warnings
 from node.spec.problems import diff_specs
 from plugins.registry import Registry
 
@@ -44,6 +45,8 @@ class TaskEdits:
         require_same_kind(before, after)
         async with self._submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings, *list_credential_warnings(after)]
+        if current.run is not None or before.sites is not None:
+            warnings += list_leftover_warnings(before, after, self._registry)
         changes = diff_specs(msgspec.to_builtins(before), msgspec.to_builtins(after))
         reloads = self._list_reloads(current, before, after)
         effects = [*(reloads or ["the task keeps its cursor and all that it has collected"])]

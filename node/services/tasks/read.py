@@ -39,7 +39,9 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
 from node.core.change_view import find_change_position
+from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
+from node.core.task_view import TaskReader
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.execution.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
@@ -53,6 +55,7 @@ from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
 from node.services.tasks.timeline import build_timeline, merge_logs
 from node.spec.endpoints import add_endpoints
+from plugins.registry import Registry
 
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 LetterCause = Annotated[str | None, Param("Only the dead letters with this `cause`.")]
@@ -305,6 +308,7 @@ class TaskReads:
             )
         task = describe_with_streams(reader, run)
         task.warnings += task.run.warnings if task.run else ()
+        task.warnings += list_abandoned_runs(reader, self._host.registry)
         if task.changes and task.run and (at := find_change_position(reader.live_task, task.run.id)):
             task.warnings += at.warnings
         return task
@@ -417,3 +421,15 @@ def _suggest_retry(task: Task) -> list[str]:
 def _format_task_ref(task: Task) -> str:
     """Return what to call the task in a command."""
     return (task.tenant == "default" and task.name) or task.id
+
+
+def list_abandoned_runs(reader: TaskReader, registry: Registry) -> list[str]:
+    """Warn of runs of a queue that are too old to be resumed. Other sources give their records to a later run."""
+    source = registry.find_source(reader.effective.spec.source["plugin"])
+    if source is None or source.replayable:
+        return []
+    return [
+        f"run {name} was unfinished on a node that came back too late to resume it; the messages that it had consumed "
+        "may not be published, so send those of that time again"
+        for name in find_late_unfinished_runs(reader.facts)
+    ]

@@ -1,6 +1,7 @@
 """What every table format must do as a sink and as a source."""
 
 import datetime as dt
+import os
 import random
 import shutil
 from pathlib import Path
@@ -376,3 +377,13 @@ async def test_a_removed_table_stops_a_mirror(tmp_path: Path) -> None:
     await mirror.write("keyed", {"id": 2, "v": "b"})
     with pytest.raises(Permanent, match="does not exist; to load it again"):
         await mirror.commit()
+
+
+async def test_a_commit_that_the_table_has_lost_is_reported(lake: Lake, tmp_path: Path) -> None:
+    await lake.load([{"id": 1}])
+    (log,) = (Path(folder) for folder, _, _ in os.walk(tmp_path) if folder.endswith(("_delta_log", "metadata")))
+    shutil.copytree(log, tmp_path / "earlier")
+    await lake.load([{"id": 2}])
+    shutil.rmtree(log)
+    (tmp_path / "earlier").rename(log)
+    assert "replaced or restored" in await (await lake.create_sink()).verify_published(TASK_ID, accept=False)

@@ -1,0 +1,36 @@
+"""Asks two databases whether they are the same one, which their addresses do not always show."""
+
+import contextlib
+
+from collect_node.plugin import PluginContext
+from plugins.sql.connection import connect_database
+
+
+async def is_same_table(source: PluginContext, sink: PluginContext, names: tuple[str, str], schema: str | None) -> bool:
+    """Check whether two names lead to one table. Nothing is created. Raises the errors of a connection.
+
+    Args:
+        source: The context of a source with `SqlOptions`.
+        sink: The context of an SQL sink.
+        names: The table of the source, and that of the sink. Empty names compare only the schemas.
+        schema: The schema of the source's table; None for that of its connection.
+
+    """
+    source_url = source.options.parsed_url
+    sink_url = sink.options.parsed_url
+    if source_url.path and sink_url.path:
+        with contextlib.suppress(OSError):
+            is_same_file = source.roots.resolve(source_url.path).samefile(sink.roots.resolve(sink_url.path))
+            return is_same_file and (schema or "main") == (sink.options.schema or "main")
+    if source_url.path or sink_url.path or source_url.dialect.port != sink_url.dialect.port:
+        return False
+    identity = await _identify_table(source, schema, names[0])
+    return bool(identity) and identity == await _identify_table(sink, sink.options.schema, names[1])
+
+
+async def _identify_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
+    db = await connect_database(context)
+    try:
+        return await db.identify_table(schema, name)
+    finally:
+        await db.close()
