@@ -18,10 +18,20 @@ class Command(msgspec.Struct, frozen=True):
 
 
 class Pause(Command, frozen=True):
-    """`quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker."""
+    """`quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker.
+    `superseded_by`: the id of the task that keeps the name, if the steward pauses this one because they share it.
+    """
 
     kind = "pause"
     quarantine: str = ""
+    superseded_by: str = ""
+
+
+class NoteDuplicate(Command, frozen=True):
+    """`task`: the id of a task in another region that was superseded by this one."""
+
+    kind = "duplicate"
+    task: str
 
 
 class Resume(Command, frozen=True):
@@ -44,28 +54,39 @@ class Undelete(Command, frozen=True):
     paused: bool = False
 
 
-class SetPriority(Command, frozen=True):
+class Edit(Command, frozen=True, kw_only=True):
+    """A change of the task's definition. Its fields say what the author knew, so that concurrent edits can be merged.
+
+    `base`: the spec before the edit. `base_generation`: the generation. `known_edits`: the number of earlier edits.
+    """
+
+    base: bytes = b""
+    base_generation: int = 0
+    known_edits: int = 0
+
+
+class SetPriority(Edit, frozen=True):
     """None goes back to the priority of the spec."""
 
     kind = "priority"
     priority: int | None
 
 
-class ChangeLimits(Command, frozen=True):
+class ChangeLimits(Edit, frozen=True):
     """Keys that are not named keep their values. None undoes all changes."""
 
     kind = "limits"
     limits: dict[str, Any] | None
 
 
-class ChangeRetryPolicy(Command, frozen=True):
+class ChangeRetryPolicy(Edit, frozen=True):
     """Keys that are not named keep their values. None undoes all changes."""
 
     kind = "retry-policy"
     retry: dict[str, Any] | None
 
 
-class ReplaceSpec(Command, frozen=True):
+class ReplaceSpec(Edit, frozen=True):
     """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
     `protocol`: set if the user resets the task: the protocol that the mesh speaks.
@@ -142,8 +163,8 @@ class MarkUnusual(RunCommand, frozen=True):
 
 COMMAND_TYPES = {
     command_type.kind: command_type
-    for command_type in (*Command.__subclasses__(), *RunCommand.__subclasses__())
-    if command_type is not RunCommand
+    for command_type in (*Command.__subclasses__(), *Edit.__subclasses__(), *RunCommand.__subclasses__())
+    if command_type not in (Edit, RunCommand)
 }
 
 

@@ -5,6 +5,7 @@ Rules:
 - Run: a terminal state is final, succeeded > partial > cancelled > failed. Otherwise the larger token wins.
 - Cancel: it ends every run that was requested up to the revision of the cancel, and no later fact of a user
   undoes it. Only the restore of a deleted task does.
+- Edits: if some were concurrent, `node.spec.edits` merges them part by part.
 - Other commands: the latest by (revision, time, kind) wins.
 - Plan: the one with the lowest token counts.
 - Shard: if it ended for one steward, it has ended for all. If it has two outcomes, the better one counts.
@@ -24,8 +25,10 @@ from state.commands import (
     ChangeRetryPolicy,
     Command,
     Delete,
+    Edit,
     MarkNormal,
     MarkUnusual,
+    NoteDuplicate,
     Pause,
     ReplaceSpec,
     ReplayLetters,
@@ -77,6 +80,23 @@ class RunRequest(msgspec.Struct, frozen=True):
     accepted: Fields = {}
 
 
+class EditRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """One edit of a task's definition.
+
+    data: the new spec, or the value of a patch as MessagePack. base: the spec that its author saw.
+    is_concurrent: its author did not know all edits that come before it.
+    missed_start_over: one of those unknown edits started the task over.
+    """
+
+    kind: str
+    data: bytes
+    base: bytes
+    at_ms: int
+    is_concurrent: bool
+    starts_over: bool
+    missed_start_over: bool
+
+
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The state that the user wants for a task: the result of all commands."""
 
@@ -86,12 +106,22 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     paused_by: str = ""
     quarantine: str = ""
     """Why the steward has paused the task; "" if it is not quarantined."""
+    superseded_by: str = ""
+    """The task of another region that keeps the name, if this one is paused for that reason."""
+    noted_duplicates: frozenset[str] = frozenset()
+    """The tasks of other regions that this one has superseded."""
+    duplicates: frozenset[str] = frozenset()
+    """Those of `noted_duplicates` that were noted since the last edit."""
     cancelled_at: int = -1
     deleted: bool = False
     priority: int | None = None
     limits: dict[str, Any] | None = None
     retry: dict[str, Any] | None = None
     spec: bytes | None = None
+    """The spec of the last edit. It counts only if `concurrent_edits` is empty."""
+    edit_count: int = 0
+    concurrent_edits: tuple[EditRecord, ...] = ()
+    """The edits to merge, from the last one that knew all before it and replaced the spec. Empty without a conflict."""
     spec_revision: int = 0
     generation: int = 0
     reset_generation: int = 0
@@ -141,6 +171,8 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
     for fact, before in zip(ordered, [None, *ordered], strict=False):
         if fact != before:
             _apply_command(state, requests, fact)
+    if (edits := state.pop("edits", None)) and any(edit.is_concurrent for edit in edits):
+        state["concurrent_edits"] = tuple(edits)
     return DesiredState(
         revision=ordered[-1].revision,
         updated_ms=max(fact.at_ms for fact in ordered),
@@ -154,18 +186,25 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
 
     Of a command that this version cannot read, only the revision counts.
     """
-    match command := decode_command(fact):
+    command = decode_command(fact)
+    if isinstance(command, Edit):
+        _record_edit(state, command, fact)
+    match command:
         case Pause():
             state["paused"], state["paused_by"] = True, fact.by
             state["quarantine"] = command.quarantine or state.get("quarantine", "")
+            state["superseded_by"] = command.superseded_by or state.get("superseded_by", "")
         case Resume():
-            state["paused"], state["quarantine"] = False, ""
+            state.update(paused=False, quarantine="", superseded_by="")
+        case NoteDuplicate():
+            for key in ("noted_duplicates", "duplicates"):
+                state[key] = state.get(key, frozenset()) | {command.task}
         case Cancel():
             state["cancelled_at"] = max(state["cancelled_at"], fact.revision)
         case AbandonRun():
             state["abandoned"] = state.get("abandoned", frozenset()) | {command.run}
         case Delete():
-            state.update(deleted=True, paused=False, quarantine="")
+            state.update(deleted=True, paused=False, quarantine="", superseded_by="")
             state["cancelled_at"] = max(state["cancelled_at"], fact.revision)
         case Undelete():
             state["deleted"] = False
@@ -185,6 +224,29 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
             state["normal"] = state.get("normal", frozenset()) - {command.run}
         case StartRun() | RetryRun() | ReplayLetters():
             _add_request(requests, command, fact)
+
+
+def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
+    """Add an edit to the list in `state`. A user's replacement of the spec settles all conflicts that it knew of."""
+    count = state.get("edit_count", 0)
+    is_concurrent = bool(edit.base) and edit.known_edits < count
+    if isinstance(edit, ReplaceSpec):
+        data = edit.spec
+        if edit.edited and not is_concurrent:
+            state.update(edits=[], duplicates=frozenset())
+    else:
+        data = msgspec.msgpack.encode(msgspec.structs.astuple(edit)[0])
+    record = EditRecord(
+        kind=fact.kind,
+        data=data,
+        base=edit.base,
+        at_ms=fact.at_ms,
+        is_concurrent=is_concurrent,
+        starts_over=isinstance(edit, ReplaceSpec) and edit.generation > 0,
+        missed_start_over=edit.base_generation < state["generation"],
+    )
+    state.setdefault("edits", []).append(record)
+    state["edit_count"] = count + 1
 
 
 def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact) -> None:

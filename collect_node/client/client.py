@@ -312,7 +312,8 @@ class AsyncClient(Connection):
     async def find_task_by_spec(self, spec: dict[str, Any]) -> Task | None:
         """Return the task with the name and the tenant of `spec`, if it exists."""
         page = await self.list_tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
-        return next((task for task in page.items if task.name == spec["name"]), None)
+        named = (task for task in page.items if task.name == spec["name"])
+        return min(named, key=lambda task: task.superseded_by is not None, default=None)
 
     async def would_lose_state(self, plan: SubmitPlan) -> bool:
         """Check whether applying the changes of a plan would make its task lose a cursor or its coverage."""

@@ -186,6 +186,21 @@ class RecentRun(msgspec.Struct):
     written: int
 
 
+class LostEdit(msgspec.Struct, kw_only=True):
+    """A change that lost against an edit which was made at the same time, usually in another region.
+
+    - `at`: when it was made.
+    - `part`: what it changed, such as `schedule` or `source.url`.
+    - `value`: the value that it gave that part; null if it removed the part.
+    - `reason`: why the two edits could not both apply.
+    """
+
+    at: str
+    part: str
+    value: Any
+    reason: str
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
@@ -203,6 +218,8 @@ class Task(msgspec.Struct, kw_only=True):
     - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
     - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled only when tasks are listed.
     - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
+    - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
+    - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
     """
 
     id: str
@@ -237,6 +254,8 @@ class Task(msgspec.Struct, kw_only=True):
     sinks: list[TaskEndpoint] = []
     recent_runs: list[RecentRun] = []
     sites: SiteSummary | None = None
+    lost_edits: list[LostEdit] = []
+    superseded_by: str | None = None
 
 
 def explain_reload(ref: str) -> str:
@@ -252,6 +271,8 @@ def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
 
     The filter "failed" also lists scheduled tasks whose last run failed. Cleaning up failed tasks must not end them.
     """
+    if action == "resume":
+        return task.superseded_by is None
     return action not in ("cancel", "delete") or not states or task.state in states
 
 

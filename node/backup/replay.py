@@ -197,8 +197,9 @@ def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
         fact = model.decode_fact(kept.key, kept.value)
         if isinstance(fact, SubmitPart):
             fact = msgspec.structs.replace(fact, name=name, specs=[rename_spec(raw) for raw in fact.specs])
-        elif isinstance(fact, CommandFact) and fact.kind == "replace":
-            fact.arguments["spec"] = rename_spec(fact.arguments["spec"])
+        elif isinstance(fact, CommandFact):
+            for key in fact.arguments.keys() & {"spec", "base"}:
+                fact.arguments[key] = rename_spec(fact.arguments[key])
         elif isinstance(fact, model.RunFact) and fact.spec:
             fact = msgspec.structs.replace(fact, spec=rename_spec(fact.spec), fingerprint="")
         facts.append(StoredFact(kept.key.replace(history.id.batch, batch, 1), model.encode_fact(fact)))

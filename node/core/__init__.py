@@ -13,6 +13,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors
 - `shard_view`: the shards of one run, as sums and page by page
 - `change_view`: the tables and the lag of a task that captures changes
+- `conflict_view`: warnings about concurrent edits, and about tasks that share a name
 - `history`: a task with all its facts, on its way from a backup or another mesh
 - `counts`: counts tasks by state, and detects when a batch has ended
 

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
-from node.spec.effective import apply_spec_changes, validate_fact
+from node.spec.edits import apply_spec_changes
+from node.spec.effective import validate_fact
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import facts as model

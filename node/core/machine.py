@@ -22,6 +22,7 @@ from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
 from node.core.scheduling.executor import Credit, Executor
+from node.core.scheduling.name_conflicts import NameConflicts
 from node.core.scheduling.sides import InspectPlugin, PluginUse
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
@@ -121,6 +122,7 @@ class Core:
             slot_leases=self.leases.slot_leases,
         )
         self.steward.leasing.inspect_plugin = inspect_plugin
+        self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self._read_archived = load_archived
@@ -259,6 +261,8 @@ class Core:
                 self.leases.handle_message(sender, message, self.now)
             case messages.Handover(slots):
                 self.steward.accept_handover([slot for slot in slots if is_valid_slot(slot, self.config.slots)])
+            case messages.NameQuery() | messages.NameReply():
+                self.name_conflicts.handle_message(sender, message)
             case messages.CopyQuery():
                 self.copies.handle_query(sender, message)
             case messages.CopyReply():
@@ -308,6 +312,7 @@ class Core:
         self.copies.tick(now)
         self.executor.tick(now)
         self.steward.tick()
+        self.name_conflicts.tick()
 
     def write_facts(
         self,
@@ -387,6 +392,7 @@ class Core:
             effects += self.replicator.flush()
             effects += self.leases.flush()
             effects += self.copies.flush()
+            effects += self.name_conflicts.flush()
             local = bool(reports)
             if reports:
                 self.steward.handle_reports(self.me, reports)

@@ -18,6 +18,7 @@ from collect_node.schema.tasks import (
     ErrorEntry,
     Forecast,
     ForecastRange,
+    LostEdit,
     PrunedRuns,
     RecentRun,
     RecordCounts,
@@ -28,6 +29,7 @@ from collect_node.schema.tasks import (
 )
 from gossip.identity import NodeId
 from node.core.change_view import describe_changes
+from node.core.conflict_view import explain_superseded_task, list_conflict_warnings, redact_urls
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
@@ -40,7 +42,8 @@ from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
-from node.spec.effective import EffectiveSpec, apply_spec_changes
+from node.spec.edits import apply_spec_changes
+from node.spec.effective import EffectiveSpec
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
@@ -97,6 +100,8 @@ class TaskReader:
         request = self.live_task.find_next_request()
         started = self._has_run_started(request)
         if self.desired.paused and (request is not None or self.live_task.recurring):
+            if self.desired.superseded_by:
+                return "paused", explain_superseded_task(str(self.id), self.desired.superseded_by)
             if self.desired.quarantine:
                 return "paused", f"{QUARANTINED}: {self.desired.quarantine}"
             stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
@@ -376,12 +381,21 @@ class TaskReader:
             legacy=self.live_task.is_legacy,
             changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),
             warnings=self._list_conflict_warnings(run),
+            lost_edits=self._list_lost_edits() if self.effective.lost else [],
+            superseded_by=self.desired.superseded_by or None,
         )
+
+    def _list_lost_edits(self) -> list[LostEdit]:
+        return [
+            LostEdit(at=format_timestamp(lost.at_ms), part=lost.part, value=redact_urls(lost.value), reason=lost.reason)
+            for lost in self.effective.lost
+        ]
 
     def _list_conflict_warnings(self, run: Run | None) -> list[str]:
         warnings = [self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits]
         if self.facts is NO_FACTS:
             return warnings
+        warnings += list_conflict_warnings(str(self.id), self.desired, self._list_lost_edits())
         if run and run.state in GOOD_STATES and len(collect_fingerprints(self.facts.runs.get(run.id, NO_RUN))) > 1:
             warnings.append(
                 f"both sides of a network partition ran {run.id}, with different definitions of the task, so its "

@@ -9,11 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from gossip.versions import PROTOCOL
+from node.spec.edits import apply_spec_changes
 from node.spec.schedule import format_run_instant
 from sharding.ids import TaskId, derive_batch_name, format_task_ids
 from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submit_group, hash_task_name, make_slot
 from state import facts as model
-from state.commands import Command, encode_command
+from state import merge
+from state.commands import Command, Edit, encode_command
 from state.entries import TaskFacts, TaskGroup
 from state.envelope import Writer, chunk_by_size
 from state.facts import ClearedLetters, Fact, SubmitPart
@@ -109,8 +111,19 @@ def build_command_fact(
     """
     tasks = ledger.batches[batch].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
+    if isinstance(command, Edit) and len(indices) == 1:
+        command = _attach_base(ledger, batch, indices[0], command)
     fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
     return (batch, model.make_fact_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
+
+
+def _attach_base(ledger: Ledger, batch: str, index: int, edit: Edit) -> Edit:
+    """Add what this replica knows of the task, so that the edit can be merged with concurrent ones."""
+    tasks = ledger.batches[batch].tasks
+    desired = merge.merge_commands(tasks[index].commands if index in tasks else ())
+    spec = apply_spec_changes(ledger.get_spec(batch, index), desired).current
+    base = msgspec.json.encode(spec, order="deterministic")
+    return msgspec.structs.replace(edit, base=base, base_generation=desired.generation, known_edits=desired.edit_count)
 
 
 def build_erase_facts(

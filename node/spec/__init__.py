@@ -13,7 +13,9 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source
     problems     collects the errors of a task; finds the fields in which two specs differ
-    effective    decodes stored specs and applies later changes; says where a run starts
+    effective    decodes stored specs; says where a run starts
+    edits        applies later changes to a spec, and merges concurrent ones
+    masks        keeps the masks and dropped fields of an edit that lost a conflict
     sinks        splits a task with `sinks` into several; says where a sink writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates

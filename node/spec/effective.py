@@ -1,4 +1,4 @@
-"""Decodes stored specs, applies later changes to them, and derives where a run starts and which ranges it collects."""
+"""Decodes stored specs, and derives where a run starts and which ranges it collects."""
 
 import hashlib
 from collections import OrderedDict
@@ -13,7 +13,6 @@ from plugins.option_renames import has_renames, to_current_spelling
 from plugins.upstream import DELETES, parse_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
-from state.merge import DesiredState
 
 
 class BriefSource(msgspec.Struct):
@@ -132,11 +131,21 @@ def validate_fact(fact: Fact) -> None:
 
 
 def _validate_command(arguments: dict[str, Any]) -> None:
-    if isinstance(spec := arguments.get("spec"), bytes):
-        decode_spec(spec)
+    for spec in (arguments.get("spec"), arguments.get("base") or None):
+        if isinstance(spec, bytes):
+            decode_spec(spec)
     for name, shape in (("limits", Limits()), ("retry", Retry())):
         if isinstance(changes := arguments.get(name), dict):
-            _merge_section(shape, changes)
+            merge_section(shape, changes)
+
+
+class LostChange(NamedTuple):
+    """A change that lost against a concurrent edit. `part`: its dotted path. `value`: None if it removed the part."""
+
+    part: str
+    value: Any
+    at_ms: int
+    reason: str
 
 
 class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +159,7 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
     retry: Retry
     revision: int = 0
     generation: int = 0
+    lost: tuple[LostChange, ...] = ()
 
     @property
     def starts_itself(self) -> bool:
@@ -186,24 +196,7 @@ def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
     return msgspec.json.encode((generation, fixed), order="deterministic")
 
 
-def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
-    raw = desired.spec or original
-    spec = decode_spec(raw)
-    limits = spec.limits if desired.limits is None else _merge_section(spec.limits, desired.limits)
-    retry = spec.retry if desired.retry is None else _merge_section(spec.retry, desired.retry)
-    return EffectiveSpec(
-        raw=raw,
-        submitted=original,
-        spec=spec,
-        priority=spec.priority if desired.priority is None else desired.priority,
-        limits=limits,
-        retry=retry,
-        revision=desired.spec_revision,
-        generation=desired.generation,
-    )
-
-
-def _merge_section(base: Any, changes: dict[str, Any]) -> Any:
+def merge_section(base: Any, changes: dict[str, Any]) -> Any:
     return msgspec.convert(msgspec.to_builtins(base) | changes, type(base))
 
 

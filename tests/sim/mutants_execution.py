@@ -10,10 +10,12 @@ from collect_node.plugin import ordering
 from gossip.member import MemberState
 from node.core import user_facts
 from node.core.protocol.jobs import JobCounts
+from node.core.scheduling import name_conflicts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.name_conflicts import NameConflicts
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun
@@ -457,3 +459,15 @@ def resumed_runs_take_the_edit() -> list[Patch]:
 def runs_without_a_fact_have_not_begun() -> list[Patch]:
     """A run that has no fact is started with the current definition, although another steward may have begun it."""
     return [(handing, "may_have_begun_unrecorded", lambda _task, _request, adopted_ms: adopted_ms < 0)]
+
+
+@planted
+def names_are_not_compared() -> list[Patch]:
+    """A steward does not ask other regions whether they have a task of the same name."""
+    return [(NameConflicts, "tick", lambda _self: None)]
+
+
+@planted
+def each_region_keeps_its_name() -> list[Patch]:
+    """Of two tasks with one name, neither ranks before the other."""
+    return [(name_conflicts, "rank_claim", lambda _claim: 0)]

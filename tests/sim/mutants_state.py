@@ -10,6 +10,7 @@ from gossip.versions import PROTOCOL
 from node.core.machine import Core
 from node.core.protocol.messages import StoredAck
 from node.core.scheduling import pruning
+from node.spec import edits
 from state import document, merge
 from state import facts as model
 from state.entries import TaskGroup
@@ -319,3 +320,37 @@ def summary_forgets_the_one_before() -> list[Patch]:
         return collected
 
     return [wrap_attribute(pruning, "_merge_carried_state", wrap)]
+
+
+# ---- concurrent edits
+
+
+@planted
+def the_last_edit_wins_everything() -> list[Patch]:
+    """Concurrent edits are not merged: the later one replaces the whole spec."""
+    return [
+        wrap_attribute(
+            edits,
+            "_merge_edits",
+            lambda real: (
+                lambda original, made: real(original, tuple(structs.replace(it, is_concurrent=False) for it in made))
+            ),
+        )
+    ]
+
+
+@planted
+def masks_lose_with_their_edit() -> list[Patch]:
+    """If two concurrent edits change the transforms, the masks of the losing one are gone."""
+    return [(edits, "keep_masks", lambda winner, _loser: winner), _forget_merges()]
+
+
+@planted
+def merged_specs_are_not_checked() -> list[Patch]:
+    """Concurrent edits are merged even if the result is invalid."""
+    return [(edits, "_find_new_error", lambda _merged, _sides: ""), _forget_merges()]
+
+
+def _forget_merges() -> Patch:
+    """Bypass the cache, which would carry results between worlds with and without a mutant."""
+    return edits, "_merge_edits", edits._merge_edits.__wrapped__

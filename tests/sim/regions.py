@@ -44,7 +44,6 @@ class MultiRegionWorld:
     """`each`: nodes a region. The world's own faults are off: the script cuts."""
 
     def __init__(self, seed: int, *, each: int = 2, regions: tuple[str, ...] = REGIONS) -> None:
-        print(f"seed {seed}")
         self.rng = random.Random(seed)
         self.world = World(
             seed,

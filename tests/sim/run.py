@@ -12,7 +12,7 @@ from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
 from node.tuning import freeze_loaded_objects, tune_interpreter
-from tests.sim import coverage
+from tests.sim import conflicts, coverage
 from tests.sim.world import World
 
 
@@ -33,6 +33,8 @@ def simulate_world(
     failure = None
     try:
         world.run()
+        if seed % conflicts.ONE_IN == conflicts.SEED_REMAINDER:
+            world.hits += conflicts.simulate_conflicts(seed)
     except Exception as error:  # noqa: BLE001 -- a crash of the code under test is a finding like any other
         where = traceback.extract_tb(error.__traceback__)[-1]
         failure = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"

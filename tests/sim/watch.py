@@ -172,7 +172,7 @@ class Watch:
     # ---- facts
 
     def _on_facts_changed(self, node: SimNode, slot: int, changes: Iterable[FactChange], author: Writer) -> None:
-        seen_by = (node.name, node.life)
+        seen_by = (node.name, node.life, slot)  # tasks of one name have the same keys in each region
         for key, fact in changes:
             assert model.parse_author(key) == author, f"I12: {author} wrote {key}"
             if isinstance(fact, RunProgress):

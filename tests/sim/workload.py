@@ -119,6 +119,14 @@ class Workload:
         self._submissions.pop()
         return self.tasks.pop()
 
+    def submit_named(self, raw: bytes, name: str, through: SimNode) -> SubmittedTask | None:
+        """An untracked task with a name, at home in the region of the node."""
+        region = through.config.region
+        if not self._submit_specs([raw], FIRST_TENANT, f"{name}-{region}", region, through, name):
+            return None
+        self._submissions.pop()
+        return self.tasks.pop()
+
     def maybe_burst(self, chance: float) -> list[SubmittedTask]:
         return self.submit_burst() if self._simple.random() < chance else []
 
@@ -137,9 +145,9 @@ class Workload:
         )
 
     def _submit_specs(
-        self, raws: list[bytes], tenant: str, key: str, region: str, through: SimNode | None
+        self, raws: list[bytes], tenant: str, key: str, region: str, through: SimNode | None, name: str | None = None
     ) -> list[SubmittedTask]:
-        (submission,) = split_submit(raws, tenant=tenant, key=key, region=region, slots=self.world.slots)
+        (submission,) = split_submit(raws, tenant=tenant, key=key, region=region, name=name, slots=self.world.slots)
         tasks = [
             SubmittedTask(task, submission.slot, submission.batch, i, raw, tenant)
             for i, (task, raw) in enumerate(zip(submission.ids, submission.specs, strict=True))

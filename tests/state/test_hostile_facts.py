@@ -5,7 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.spec.effective import apply_spec_changes, validate_fact
+from node.spec.edits import apply_spec_changes
+from node.spec.effective import validate_fact
 from sharding.ownership import NO_TOKEN
 from state import facts as model
 from state import merge

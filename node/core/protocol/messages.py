@@ -138,6 +138,33 @@ class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
     keys: list[JobKey]
 
 
+class NameClaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The task that has a name in one region. `version` grows with every command for the tasks of that name."""
+
+    tenant: str
+    name: str
+    task: str
+    accepted_ms: int
+    is_recurring: bool
+    is_superseded: bool
+    version: int
+
+
+class NameQuery(ReplicaMessage, frozen=True, array_like=True):
+    """Steward of `slot` -> the steward of the slot with the same number in `region`: do you have these names too?"""
+
+    slot: Annotated[int, msgspec.Meta(ge=0)]
+    region: str
+    claims: list[NameClaim]
+
+
+class NameReply(ReplicaMessage, frozen=True, array_like=True):
+    """The answer to a `NameQuery`. `claims`: those of the answering region, for the names that it has too."""
+
+    query: NameQuery
+    claims: list[NameClaim]
+
+
 class Handover(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> preferred replica that has all the data: take over these slots."""
 
@@ -228,6 +255,8 @@ AnyMessage = (
     | HeldJobs
     | Acknowledged
     | Handover
+    | NameQuery
+    | NameReply
     | CopyQuery
     | CopyReply
     | VoteRequests

@@ -31,6 +31,7 @@ class UpstreamTask(msgspec.Struct, frozen=True):
     status: str
     run: str = ""
     finished_ms: int = 0
+    superseded_by: str | None = None
 
 
 class UpstreamState(msgspec.Struct, frozen=True):

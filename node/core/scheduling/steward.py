@@ -26,7 +26,8 @@ from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.companions import is_companion
-from node.spec.effective import BulkKind, EffectiveSpec, apply_spec_changes, find_bulk_kind
+from node.spec.edits import apply_spec_changes
+from node.spec.effective import BulkKind, EffectiveSpec, find_bulk_kind
 from sharding.ids import TaskId, is_single_batch
 from state import facts as model
 from state import merge

@@ -40,6 +40,7 @@ from node.calls import Ask, Call, CheckSiteRunsTask, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import find_change_position
+from node.core.conflict_view import explain_superseded_task
 from node.core.scheduling.bound_names import collect_bound_names, describe_held_names
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
@@ -284,6 +285,8 @@ class TaskControls:
         task_id, before = await self._replicas.find_task_id(change.task), None
         with contextlib.suppress(Refused):  # the change itself says what is wrong
             before = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
+        if action == "resume" and before is not None and before.superseded_by:
+            await self._require_free_name(before)
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
         task = await self._replicas.write(task_id.slot, call)
         after = None if action == "delete" else _select_audited_fields(task)
@@ -291,6 +294,12 @@ class TaskControls:
         if not keep_slot:
             task.warnings += await self._releases.settle_source(action, before or task, task)
         return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
+
+    async def _require_free_name(self, task: Task) -> None:
+        """Raise Refused if a task that is not superseded has the name of this superseded one."""
+        holder = await self._replicas.read_named_task(task.name or "", task.tenant, ReadTask)
+        if holder is not None and holder[1].superseded_by is None:
+            raise build_refusal(409, "superseded", f"the task is {explain_superseded_task(task.id, holder[1].id)}")
 
     async def _change_matching_tasks(
         self, request: web.Request, action: str, selection: TaskSelector, key: str
@@ -722,8 +731,8 @@ def _replace_spec(reader: TaskReader, canonical: bytes, run_key: str, registry: 
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
         raise build_refusal(409, "identity", OTHER_IDENTITY)
     require_same_kind(before, spec)
-    if spec == reader.effective.current:
-        return []
+    if spec == reader.effective.current:  # an edit without a change still dismisses the conflicts
+        return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
     starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     commands: list[Command] = [

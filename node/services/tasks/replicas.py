@@ -7,7 +7,7 @@ others are asked at once: a replica may have heard of it already.
 
 import asyncio
 from collections.abc import Callable
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 from collect_node.schema.spec import MAX_SINKS
 from collect_node.schema.tasks import ProblemItem, Task
@@ -15,12 +15,15 @@ from node.api.request import PathId, TenantFilter
 from node.api.signature import From
 from node.calls import Call, R, TaskSearch
 from node.core.machine import Core
+from node.core.scheduling.dependencies import UpstreamTask
 from node.problems import Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
 from node.spec.problems import find_closest_word
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import digest_to_slot, format_slot, get_region, hash_task_name, make_slot
+
+Named = TypeVar("Named", Task, UpstreamTask)
 
 CALL_TIMEOUT = 3.0
 """Seconds that a replica has to answer before the next one is asked."""
@@ -167,24 +170,30 @@ class Replicas:
         return answer[0] if answer else None
 
     async def read_named_task(
-        self, name: str, tenant: str, build_call: Callable[[str], Call[R]]
-    ) -> tuple[TaskId, R] | None:
+        self, name: str, tenant: str, build_call: Callable[[str], Call[Named]]
+    ) -> tuple[TaskId, Named] | None:
         """Ask about the task with this name. All regions are asked at once, because each is far away. This node's
-        region takes precedence. Raises Refused if no region has the task and at least one could not answer.
+        region takes precedence, unless its task is superseded. Raises Refused if no region has a task that is not
+        superseded, and at least one could not answer.
         """
         digest = hash_task_name(tenant, name)
         tasks = [TaskId(slot, derive_batch_name(digest), 0) for slot in self._list_slots(digest)]
         refusal: Refused | None = None
+        superseded = None
         async with run_concurrently(*(self.read(task.slot, build_call(str(task))) for task in tasks)) as answers:
             for task, answer in zip(tasks, answers, strict=True):
                 try:
-                    return task, await answer
+                    named = await answer
                 except Refused as refused:
                     if refused.problem.status != 404:
                         refusal = refused
+                    continue
+                if named.superseded_by is None:
+                    return task, named
+                superseded = superseded or (task, named)
         if refusal is not None:
             raise refusal
-        return None
+        return superseded
 
     async def find_sink_tasks(self, name: str, tenant: str) -> dict[str, str]:
         """Find the tasks that were made for the `sinks` of this one: name -> region. They share its slot."""

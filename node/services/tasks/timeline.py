@@ -9,7 +9,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.tasks import ErrorEntry, LogEntry, LogLevel
 from gossip.identity import NodeId
 from node.core.task_view import TaskReader, format_timestamp
-from node.spec.effective import apply_spec_changes
+from node.spec.edits import apply_spec_changes
 from node.spec.problems import diff_specs
 from state import merge
 from state.commands import Command, CommandSites, decode_command

@@ -117,6 +117,8 @@ class UpstreamReader:
         state, last_run = reader.get_state()[0], reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
         name, after = reader.group.name or "", reader.effective.spec.after
+        if reader.desired.superseded_by:
+            return UpstreamTask(name, after, status, superseded_by=reader.desired.superseded_by)
         if reader.effective.spec.sites is not None:
             return UpstreamTask(name, after, AT_SITES)
         for run, fact in list_current_runs(reader.group, reader.facts):

@@ -130,6 +130,7 @@ class RegionMesh:
         assert task is not None
         if task.region != self._known:
             raise build_refusal(404, "not-found", "it is not there")
+        return SimpleNamespace(superseded_by=None)
 
     async def choose_home(self, spec: CheckedSpec, *, tied: bool = False) -> str:
         return await self.home_regions.choose_region([spec], tied=tied)
@@ -203,11 +204,26 @@ async def test_a_name_in_this_region_is_found_without_the_others() -> None:
     async def look(_slot: int, call: Any) -> Any:
         if not call.id.startswith("local-"):
             await asyncio.Event().wait()
+        return SimpleNamespace(superseded_by=None)
 
     async with asyncio.timeout(5):
         task_id = await mesh.with_replies(look).find_named_task("weather", "default")
     assert task_id is not None
     assert task_id.region == "local"
+
+
+@pytest.mark.parametrize(("regions", "expected"), [(("local", "us"), "us"), (("local",), "local")])
+async def test_a_name_means_a_superseded_task_only_if_no_other_has_it(regions: tuple[str, ...], expected: str) -> None:
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+
+    async def look(slot: int, _call: Any) -> Any:
+        if get_region(slot) not in regions:
+            raise build_refusal(404, "not-found", "it is not there")
+        return SimpleNamespace(superseded_by="us-001-a" if get_region(slot) == "local" else None)
+
+    task_id = await mesh.with_replies(look).find_named_task("weather", "default")
+    assert task_id is not None
+    assert task_id.region == expected
 
 
 async def test_a_name_is_found_although_another_region_does_not_answer() -> None:

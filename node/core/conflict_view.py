@@ -1,0 +1,49 @@
+"""Describes what the mesh has decided about concurrent edits of a task, and about tasks that share its name."""
+
+from typing import Any
+
+import msgspec
+
+from collect_node.schema.tasks import LostEdit
+from node.spec.problems import redact_value
+from state.merge import DesiredState
+
+MAX_VALUE_LENGTH = 300
+"""Characters of a lost value in a warning. `Task.lost_edits` has all of it."""
+DISMISS = "`collect task apply FILE` removes this warning, even if the file changes nothing"
+
+
+def redact_urls(value: Any) -> Any:
+    """Mask the user and password of every URL in a lost value, because no edit can remove them from there."""
+    if isinstance(value, dict):
+        return {key: redact_urls(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [redact_urls(item) for item in value]
+    return redact_value(value) if isinstance(value, str) and "://" in value else value
+
+
+def explain_superseded_task(task_id: str, winner: str) -> str:
+    return (
+        f"superseded by {winner}, which another region accepted under the same name; this task is paused and keeps its "
+        f"data; remove it with `collect task delete {task_id}`, or delete the other one and resume this one"
+    )
+
+
+def list_conflict_warnings(task_id: str, desired: DesiredState, lost_edits: list[LostEdit]) -> list[str]:
+    warnings = [*map(_describe_lost_edit, lost_edits)]
+    if desired.superseded_by:
+        return [*warnings, explain_superseded_task(task_id, desired.superseded_by)]
+    for duplicate in sorted(desired.duplicates):
+        warnings.append(
+            f"another region accepted the task {duplicate} under the same name, and it was paused in favour of this "
+            f"one; `collect show {duplicate}` shows it; {DISMISS}"
+        )
+    return warnings
+
+
+def _describe_lost_edit(edit: LostEdit) -> str:
+    value = msgspec.json.encode(edit.value).decode()[:MAX_VALUE_LENGTH]
+    change = f"removed {edit.part}" if edit.value is None else f"set {edit.part} = {value}"
+    masks = "; its masks and dropped fields still apply" if edit.part.endswith("transform") else ""
+    outcome = f"lost against a concurrent edit, because {edit.reason}{masks}"
+    return f"the edit of {edit.at} that {change} {outcome}; {DISMISS}"

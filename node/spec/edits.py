@@ -1,0 +1,242 @@
+"""Applies a user's edits to the spec of a task, and merges edits that were made without knowledge of each other.
+
+Each edit holds the spec that its author saw. Edits are applied in the order of their commands, and a concurrent one
+is merged in three ways, so every replica computes the same spec from the same facts and writes nothing.
+
+A part is a top-level key, a key of a section, an option of the source or the sink, or a setting of one stream.
+
+- Changes of different parts both survive.
+- If both sides changed a part, one wins it. If the merged task is invalid, one side wins everything.
+- A side that started the task over beats one that did not; otherwise the later edit wins. The generation is the sum of
+  all edits, so a merge starts a task over only if an editor confirmed that, and never reverts the reason for it.
+- The masks and dropped fields of the losing side are kept; see `masks`.
+"""
+
+import functools
+import importlib.metadata
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from collect_node.schema.spec import TaskSpec
+from node.spec.check import SpecChecker
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.effective import EffectiveSpec, LostChange, decode_spec, merge_section
+from node.spec.masks import keep_masks
+from node.spec.model import SpecContext, split_path
+from node.spec.problems import InvalidSpec
+from node.spec.rules import MIN_PAUSE_REPLICAS, drop_default_sections
+from plugins.registry import OWN_PACKAGE, Registry
+from state.commands import ChangeLimits, ChangeRetryPolicy, ReplaceSpec, SetPriority
+from state.facts import LOST_SPEC
+from state.merge import DesiredState, EditRecord
+
+Table = dict[str, Any]
+Part = tuple[str, ...]
+
+SAME_PART = "both edits changed it"
+MAX_CACHED_MERGES = 256
+_PATCHED_KEYS = {SetPriority.kind: "priority", ChangeLimits.kind: "limits", ChangeRetryPolicy.kind: "retry"}
+
+
+def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
+    """Return the definition of a task. `original`: its spec as it was submitted."""
+    raw = desired.spec or original
+    lost: tuple[LostChange, ...] = ()
+    if desired.concurrent_edits:
+        raw, lost = _merge_edits(original, desired.concurrent_edits)
+    spec = decode_spec(raw)
+    return EffectiveSpec(
+        raw=raw,
+        submitted=original,
+        spec=spec,
+        priority=spec.priority if desired.priority is None else desired.priority,
+        limits=spec.limits if desired.limits is None else merge_section(spec.limits, desired.limits),
+        retry=spec.retry if desired.retry is None else merge_section(spec.retry, desired.retry),
+        revision=desired.spec_revision,
+        generation=desired.generation,
+        lost=lost,
+    )
+
+
+@functools.lru_cache(MAX_CACHED_MERGES)
+def _merge_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, tuple[LostChange, ...]]:
+    """Return the spec without the patches that follow its last replacement, and the changes that lost.
+
+    Facts of a faulty node, or more transforms than a spec may have, give a spec whose runs fail. Choosing one of the
+    edits instead could lose a mask.
+    """
+    try:
+        raw, lost = _fold_edits(original, edits)
+        decode_spec(raw)
+    except (AttributeError, LookupError, TypeError, ValueError, msgspec.DecodeError) as error:
+        return LOST_SPEC, (LostChange("source", None, edits[-1].at_ms, f"they cannot be merged ({error})"),)
+    return raw, lost
+
+
+def _fold_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, tuple[LostChange, ...]]:
+    raw = original
+    current = _load_spec(original)
+    changed_ms: dict[str, int] = {}
+    lost: list[LostChange] = []
+    for edit in edits:
+        base = _load_spec(edit.base) if edit.is_concurrent else current
+        is_replacement = edit.kind == ReplaceSpec.kind
+        proposed = _load_spec(edit.data) if is_replacement else _apply_patch(base, edit, raw)
+        merged = proposed
+        if base != current:
+            merge = _ThreeWayMerge(base, current, proposed, edit, changed_ms)
+            merged = merge.merge_specs()
+            lost += merge.lost
+        changed_ms |= {key: edit.at_ms for key in {*current, *merged} if current.get(key) != merged.get(key)}
+        current = merged
+        if is_replacement:
+            raw = edit.data if merged == proposed else msgspec.json.encode(merged, order="deterministic")
+    return raw, tuple(lost)
+
+
+def _load_spec(raw: bytes) -> Table:
+    """Decode a spec into tables in which equal values have equal forms."""
+    spec = msgspec.json.decode(raw, type=TaskSpec)
+    drop_default_sections(spec)
+    table: Table = msgspec.json.decode(msgspec.json.encode(spec))
+    return table
+
+
+def _apply_patch(spec: Table, edit: EditRecord, stored: bytes) -> Table:
+    """Change the priority, the limits or the retry policy. A patch of None returns to the `stored` spec."""
+    key = _PATCHED_KEYS[edit.kind]
+    value = msgspec.msgpack.decode(edit.data)
+    if value is None:
+        value = msgspec.to_builtins(getattr(decode_spec(stored), key))
+    elif isinstance(value, dict):
+        value = spec.get(key, {}) | value
+    return _load_spec(msgspec.json.encode(spec | {key: value}))
+
+
+class _ThreeWayMerge:
+    """Merges an edit, which turned `base` into `proposed`, with the edits that have led to `current`.
+
+    `changed_ms`: top-level key -> when those edits last changed it.
+    """
+
+    def __init__(
+        self, base: Table, current: Table, proposed: Table, edit: EditRecord, changed_ms: dict[str, int]
+    ) -> None:
+        self._edit = edit
+        self._changed_ms = changed_ms
+        self._is_patch = edit.kind != ReplaceSpec.kind
+        self._edit_wins = self._is_patch or edit.starts_over or not edit.missed_start_over
+        self._sides = (proposed, current) if self._edit_wins else (current, proposed)
+        whole = _list_indivisible_keys((base, current, proposed), edit)
+        self._base = _split_spec(base, whole)
+        self._winner = _split_spec(self._sides[0], whole)
+        self._loser = _split_spec(self._sides[1], whole)
+        self.lost: list[LostChange] = []
+
+    def merge_specs(self) -> Table:
+        changed = [
+            part
+            for part in sorted({*self._base, *self._loser})
+            if self._loser.get(part) not in (self._base.get(part), self._winner.get(part))
+        ]
+        contested = [part for part in changed if self._winner.get(part) != self._base.get(part)]
+        parts = self._winner | {part: self._loser.get(part) for part in changed if part not in contested}
+        reason = SAME_PART
+        if not self._is_patch and (error := _find_new_error(_join_parts(parts), self._sides)):
+            parts = dict(self._winner)
+            contested = changed
+            reason = f"the two edits together are invalid ({error})"
+        for part in contested:
+            value = self._loser.get(part)
+            if part[-1] == "transform" and part[0] in ("transform", "streams"):
+                parts[part] = keep_masks(parts.get(part) or [], value or []) or None
+            if parts.get(part) != value:
+                edited_ms = self._changed_ms.get(part[0], 0) if self._edit_wins else 0
+                self.lost.append(LostChange(".".join(part), value, edited_ms or self._edit.at_ms, reason))
+        return _join_parts(parts)
+
+
+def _list_indivisible_keys(specs: tuple[Table, ...], edit: EditRecord) -> set[str]:
+    """Return the tables that count as one part.
+
+    If both sides point the source or the sink elsewhere, a mix of their options would name a place that nobody chose.
+    """
+    keys = {"sites"}
+    for key, tables in (("source", [[spec["source"]] for spec in specs]), ("sink", [spec["sink"] for spec in specs])):
+        kinds = [[(table.get("plugin"), table.get("connection")) for table in listed] for listed in tables]
+        is_same_kind = len(kinds[0]) == 1 and kinds.count(kinds[0]) == len(kinds)
+        if not is_same_kind or (edit.starts_over and edit.missed_start_over):
+            keys.add(key)
+    return keys
+
+
+def _split_spec(spec: Table, whole: set[str]) -> dict[Part, Any]:
+    parts: dict[Part, Any] = {}
+    for key, value in spec.items():
+        if key == "streams":
+            parts |= {(key, name, option): rule[option] for name, rule in value.items() for option in rule}
+        elif key not in whole and (key == "sink" or isinstance(value, dict)):
+            table = value[0] if key == "sink" else value
+            parts |= {(key, option): table[option] for option in table}
+        else:
+            parts[(key,)] = value
+    return parts
+
+
+def _join_parts(parts: dict[Part, Any]) -> Table:
+    spec: Table = {}
+    for part, value in parts.items():
+        if value is not None:
+            table = spec
+            for key in part[:-1]:
+                table = table.setdefault(key, {})
+            table[part[-1]] = value
+    if isinstance(spec.get("sink"), dict):
+        spec["sink"] = [spec["sink"]]
+    return spec
+
+
+def _find_new_error(merged: Table, sides: tuple[Table, Table]) -> str:
+    """Return an error of the merged spec that neither side has by itself; "" if there is none."""
+    if merged in sides:
+        return ""
+    try:
+        msgspec.convert(merged, TaskSpec)
+    except msgspec.ValidationError as error:
+        return str(error)
+    errors = _list_errors(merged)
+    known = {message for side in sides for _, message in _list_errors(side)} if errors else set()
+    new = (f"{pointer[1:].replace('/', '.')}: {message}" for pointer, message in errors if message not in known)
+    return next(new, "")
+
+
+def _list_errors(spec: Table) -> list[tuple[str, str]]:
+    """Check a spec as a submit does, in a mesh that has all that it names. So the answer is the same on every node."""
+    words = frozenset(_list_texts(spec))
+    roots = {split_path(word)[0]: True for word in words}
+    context = SpecContext(roots=roots, secrets=words, programs=words, nodes=words, voters=MIN_PAUSE_REPLICAS)
+    unbound = msgspec.json.decode(msgspec.json.encode(spec))  # the check changes its input
+    for table in unbound["sink"] if "sites" in spec else (unbound["source"], *unbound["sink"]):
+        for key in CONNECTION_KEYS:
+            table.pop(key, None)
+    try:
+        SpecChecker(_load_own_plugins(), context).check_task_object(unbound)
+    except InvalidSpec as error:
+        return [(item.pointer, item.message) for item in error.items]
+    return []
+
+
+def _list_texts(value: Any) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _list_texts(item)
+
+
+@functools.cache
+def _load_own_plugins() -> Registry:
+    """Plugins of other packages are left out, because some replicas may lack them."""
+    return Registry.from_entry_points(importlib.metadata.distribution(OWN_PACKAGE).entry_points)

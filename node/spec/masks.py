@@ -1,0 +1,88 @@
+"""Carries the masks and dropped fields of an edit that lost a conflict over to the transforms that won.
+
+They are added as further steps at the end, so the steps of the winner see the records that they were written for.
+A name that does not bind there stops the table, as any other name does.
+"""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from collect_node.schema.spec import PluginTable
+
+DROP = "drop"
+_STRENGTH = {"last4": 1, "hash": 2, "redact": 2, DROP: 3}
+
+
+@dataclass
+class _Protections:
+    """What the `fields` steps of one list do to one stream. Fields are named as in the source."""
+
+    hidden: dict[str, str] = field(default_factory=dict)
+    """Field -> the method of its mask, or `DROP`."""
+    kept: set[str] | None = None
+    renamed: dict[str, str] = field(default_factory=dict)
+    added: set[str] = field(default_factory=set)
+    flatten: str = ""
+    mask_key: Any = None
+
+    def add_step(self, step: PluginTable) -> None:
+        sources = {new: old for old, new in self.renamed.items()}
+        for name, method in {**step.get("mask", {}), **dict.fromkeys(step.get("drop", ()), DROP)}.items():
+            if not self.hides(sources.get(name, name), method):
+                self.hidden[sources.get(name, name)] = method
+        if step.get("keep"):
+            kept = {sources.get(name, name) for name in step["keep"]}
+            self.kept = kept if self.kept is None else self.kept & kept
+            self.added &= kept
+        self.renamed |= {sources.get(old, old): new for old, new in step.get("rename", {}).items()}
+        self.added.update(step.get("set", ()))
+        self.flatten = self.flatten or step.get("flatten", "")
+        self.mask_key = step.get("mask_key", self.mask_key)
+
+    def hides(self, name: str, method: str) -> bool:
+        """Check whether the field is hidden at least as well as by this method."""
+        if self.kept is not None and name not in self.kept:
+            return True
+        return name in self.hidden and _STRENGTH[self.hidden[name]] >= _STRENGTH[method]
+
+    def get_final_name(self, name: str) -> str:
+        return self.renamed.get(name, name)
+
+
+def keep_masks(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
+    """Return the transforms of the winner, followed by steps that hide the fields which only the loser hides."""
+    steps = list(winner)
+    for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
+        if options := _build_missing_options(_trace_fields(steps, stream), _trace_fields(loser, stream)):
+            steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})
+    return steps
+
+
+def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:
+    protections = _Protections()
+    for step in steps:
+        if step["plugin"] == "fields" and step.get("stream", "") in ("", stream):
+            protections.add_step(step)
+    return protections
+
+
+def _build_missing_options(winner: _Protections, loser: _Protections) -> PluginTable:
+    missing = {
+        winner.get_final_name(name): method
+        for name, method in sorted(loser.hidden.items())
+        if not (winner.hides(name, method) or name in loser.added)
+    }
+    options: PluginTable = {
+        "mask": {name: method for name, method in missing.items() if method != DROP},
+        "drop": [name for name, method in missing.items() if method == DROP],
+    }
+    if loser.kept is not None and (winner.kept is None or not winner.kept <= loser.kept):
+        kept = {winner.get_final_name(name) for name in loser.kept - loser.added if not winner.hides(name, DROP)}
+        # An empty list would keep every field.
+        options["keep"] = sorted((kept - set(options.pop("drop"))) | winner.added) or sorted(loser.kept)
+        options["mask"] = {name: method for name, method in options["mask"].items() if name in options["keep"]}
+    if "hash" in options["mask"].values():
+        options["mask_key"] = loser.mask_key
+    if any(options.values()) and not winner.flatten:
+        options["flatten"] = loser.flatten
+    return {name: value for name, value in options.items() if value}

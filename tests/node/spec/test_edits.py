@@ -1,0 +1,135 @@
+"""Edits that two replicas accept without knowing of each other give the same task on both."""
+
+import json
+from typing import Any
+
+import msgspec
+import pytest
+
+from collect_node.schema.tasks import Task
+from node.spec.masks import keep_masks
+from tests.node.core.harness import CoreHarness
+
+SPEC: dict[str, Any] = {
+    "name": "orders",
+    "schedule": "0 3 * * *",
+    "source": {"plugin": "sql", "url": "postgresql://db/shop", "table": "orders", "password": {"secret": "PG"}},
+    "sink": [{"plugin": "sqlite", "path": "lake:shop.db", "table": "orders"}],
+}
+Command = tuple[str, dict[str, Any]]
+
+
+def fields(**options: Any) -> dict[str, Any]:
+    return {"plugin": "fields", **options}
+
+
+def edit(*, generation: int = 0, **changes: Any) -> Command:
+    spec = {key: value for key, value in (SPEC | changes).items() if value is not None}
+    return "replace", {"spec": json.dumps(spec).encode(), "generation": generation, "edited": True}
+
+
+def merge_replicas(first: Command, second: Command) -> tuple[CoreHarness, str]:
+    """Let two replicas take one command each, the second a moment later. Returns the first, once both have both."""
+    desks = [CoreHarness("a"), CoreHarness("b", now=101.0)]
+    desks[0].set_members()
+    (task,) = desks[0].submit(json.dumps(SPEC).encode(), name="orders")
+    for envelope in desks[0].log.values():
+        desks[1].core.load_envelope(envelope)
+    desks[1].set_members()
+    for desk, (kind, arguments) in zip(desks, (first, second), strict=True):
+        desk.send_command(task, kind, **arguments)
+    for desk, other in (desks, desks[::-1]):
+        for envelope in other.log.values():
+            desk.core.load_envelope(envelope)
+    assert desks[0].get_reader(task).effective == desks[1].get_reader(task).effective
+    return desks[0], task
+
+
+def show_merged_task(first: Command, second: Command) -> Task:
+    desk, task = merge_replicas(first, second)
+    return desk.get_reader(task).describe_task()
+
+
+def list_lost(task: Task) -> dict[str, Any]:
+    return {lost.part: lost.value for lost in task.lost_edits}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_edits_of_different_parts_both_survive(order: int) -> None:
+    dropped = edit(generation=1, transform=[fields(drop=["card"])], limits={"concurrency": 2})
+    task = show_merged_task(*[dropped, edit(schedule="0 5 * * *", limits={"rate": 9.0})][::order])
+    assert task.spec["transform"] == [fields(drop=["card"])]
+    assert task.spec["schedule"] == "0 5 * * *"
+    assert task.spec["limits"] == {"concurrency": 2, "rate": 9.0}
+    assert task.warnings == []
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_patch_survives_a_concurrent_replacement(order: int) -> None:
+    task = show_merged_task(*[("priority", {"priority": 9}), edit(schedule="0 5 * * *")][::order])
+    assert (task.priority, task.spec["schedule"], task.lost_edits) == (9, "0 5 * * *", [])
+
+
+def test_the_lost_edit_is_shown_until_the_next_edit() -> None:
+    desk, task = merge_replicas(edit(schedule="0 4 * * *"), edit(schedule="0 5 * * *"))
+    shown = desk.get_reader(task).describe_task()
+    assert shown.spec["schedule"] == "0 5 * * *"
+    assert list_lost(shown) == {"schedule": "0 4 * * *"}
+    assert 'set schedule = "0 4 * * *" lost' in shown.warnings[0]
+    desk.send_command(task, "replace", spec=msgspec.json.encode(shown.spec), edited=True)
+    assert desk.get_reader(task).describe_task().warnings == []
+
+
+def test_concurrent_patches_of_one_key_show_the_lost_one() -> None:
+    task = show_merged_task(("priority", {"priority": 1}), ("priority", {"priority": 9}))
+    assert (task.priority, list_lost(task)) == (9, {"priority": 1})
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_the_edit_that_started_over_wins_an_invalid_merge(order: int) -> None:
+    task = show_merged_task(
+        *[edit(generation=1, schedule=None, transform=[fields(drop=["a"])]), edit(overlap="queue")][::order]
+    )
+    assert task.spec["transform"] == [fields(drop=["a"])]
+    assert list_lost(task) == {"overlap": "queue"}
+    assert "has no effect without a schedule" in task.lost_edits[0].reason
+
+
+def test_a_dropped_field_stays_dropped_if_plugins_refuse_the_merge() -> None:
+    keyed = [SPEC["sink"][0] | {"key": ["email"], "mode": "upsert"}]
+    task = show_merged_task(
+        edit(generation=1, transform=[fields(drop=["email"])], priority=2), edit(generation=1, sink=keyed)
+    )
+    assert task.spec["transform"] == [fields(drop=["email"])]
+    assert list_lost(task) == {"priority": 2}
+
+
+def test_two_new_sinks_are_not_mixed_into_a_third() -> None:
+    moved = [SPEC["sink"][0] | {"path": "lake:other.db"}]
+    renamed = [SPEC["sink"][0] | {"table": "users"}]
+    task = show_merged_task(edit(generation=1, sink=moved), edit(generation=1, sink=renamed))
+    assert task.spec["sink"] == renamed
+    assert list_lost(task) == {"sink": moved}
+
+
+def test_a_lost_url_is_shown_without_its_password() -> None:
+    sources = [SPEC["source"] | {"url": f"postgresql://ann:{word}@db/shop"} for word in ("hunter2", "other")]
+    task = show_merged_task(edit(source=sources[0]), edit(source=sources[1]))
+    assert list(list_lost(task)) == ["source.url"]
+    assert b"hunter2" not in msgspec.json.encode(task)
+
+
+@pytest.mark.parametrize(
+    ("winner", "loser", "added"),
+    [
+        (fields(drop=["a"]), fields(mask={"a": "redact"}), None),
+        (fields(keep=["id"]), fields(drop=["a"]), None),
+        (fields(mask={"a": "redact"}), fields(drop=["b"]), fields(drop=["b"])),
+        (fields(mask={"a": "last4"}), fields(mask={"a": "redact"}), fields(mask={"a": "redact"})),
+        (fields(rename={"a": "b"}), fields(mask={"a": "hash"}, mask_key="k"), fields(mask={"b": "hash"}, mask_key="k")),
+        (fields(keep=["id", "a"]), fields(keep=["id", "b"]), fields(keep=["id"])),
+        (fields(drop=["a"], stream="x"), fields(drop=["a"], stream="y"), fields(drop=["a"], stream="y")),
+    ],
+)
+def test_the_winner_hides_what_the_loser_hid(winner: dict[str, Any], loser: dict[str, Any], added: Any) -> None:
+    assert keep_masks([winner], [loser]) == ([winner, added] if added else [winner])
