@@ -9,8 +9,10 @@ from gossip.member import MemberState
 from node.core.history import TaskGroupHistory
 from node.core.protocol.jobs import DeadLetter
 from node.core.scheduling import pruning
+from node.services.tasks.read import list_abandoned_runs
 from node.services.verify.findings import report_folder_problems
 from node.services.verify.outputs import _count_written_records
+from plugins.registry import Registry
 from state import merge
 from state.snapshot import StoredFact
 from tests.bench import counts
@@ -157,3 +159,28 @@ def test_fewer_runs_are_kept_if_they_have_many_shards(monkeypatch: pytest.Monkey
     for number in range(6):
         complete_run(desk, number)
     assert len(desk.get_reader(task).list_runs()) == 2
+
+
+@pytest.mark.parametrize(("plugin", "warnings"), [("redis-list", 1), ("redis-stream", 0)])
+def test_a_run_of_a_queue_that_is_too_old_to_resume_is_reported(
+    plugin: str, warnings: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    main, task = submit_scheduled(**RANGE)
+    absent = CoreHarness("b")
+    complete_run(main, 0)
+    assert all(map(absent.core.load_envelope, main.log.values()))
+    absent.now = main.now
+    absent.log = dict(main.log)
+    absent.set_members(make_member("a", state=MemberState.DEAD), make_member("b"))
+    absent.advance(60 - absent.wall / 1000 % 60 + 1, pace=61)
+    absent.end_plan(absent.only_job("plan"), "0")
+    absent.advance()
+    main.clock_offset = 120
+    for number in range(1, 20):
+        complete_run(main, number)
+    ledger = absent.core.replicator.ensure_ledger(main.get_reader(task).id.slot)
+    ledger.compact()
+    main.core.replicator.merge_snapshot(ledger.build_snapshot(), {})
+    reader = main.get_reader(task)
+    monkeypatch.setitem(reader.effective.spec.source, "plugin", plugin)  # the nodes of the harness lack these plugins
+    assert len(list_abandoned_runs(reader, Registry.from_entry_points())) == warnings
