@@ -30,6 +30,7 @@ class BenchOptions(PluginOptions, kw_only=True):
 class BenchSource(Source[BenchOptions]):
     """Synthetic records, always the same. One shard; positions count records."""
 
+    defining_options = frozenset({"records", "record_bytes", "columns", "payload"})
     counted_positions = True
     inline = True
 

@@ -73,7 +73,10 @@ class Plugin(ABC, Generic[OptionsT]):
         typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
             it gets lists of records with JSON values.
         operational_options: The options of a plugin that do not affect its output, such as timeouts and
-            credentials. If the user changes only these, the task keeps its cursor and its records.
+            credentials. If the user changes only these, the task keeps its cursor and its records. "s3.region"
+            names a key of a table. "url.user" and "url.parameters" name those parts of the URL of a database.
+        defining_options: The options that decide what is read or written. If one changes, the task starts over. An
+            option that is in neither set is treated like these.
         template_options: The options in which the plugin replaces placeholders such as `{page}`, and refuses those
             that it does not know. In other options that name a path, a URL or a table, the node refuses them all.
         context: What the node provides. Set by `initialize`.
@@ -88,6 +91,7 @@ class Plugin(ABC, Generic[OptionsT]):
     typed: ClassVar[bool] = False
     operational_options: ClassVar[frozenset[str]] = frozenset()
     template_options: ClassVar[frozenset[str]] = frozenset()
+    defining_options: ClassVar[frozenset[str]] = frozenset()
     context: PluginContext
     options: OptionsT
 

@@ -1,6 +1,7 @@
 """Decodes stored specs, and derives where a run starts and which ranges it collects."""
 
 import hashlib
+import re
 from collections import OrderedDict
 from typing import Any, NamedTuple
 
@@ -52,6 +53,9 @@ _decode_table = msgspec.json.Decoder(PluginTable).decode
 
 _HIDING_OPTIONS = (b'"mask"', b'"drop"', b'"keep"')
 """A task with one of them needs a record of the columns that its first run has found."""
+_DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
+_PLACE_PARAMETERS = ("database", "db", "socket")
+
 MAX_CACHED_SPECS = 256
 """Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
 MAX_CACHED_BYTES = 8192
@@ -236,7 +240,34 @@ def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) ->
     if plugin is None:
         return table
     options, _ = to_current_spelling(plugin.Options, table)
-    return {name: value for name, value in options.items() if name not in plugin.operational_options}
+    if isinstance(url := options.get("url"), str):
+        options = {**options, "url": _drop_login_settings(url, plugin.operational_options)}
+    return _drop_keys(options, plugin.operational_options, "")
+
+
+def _drop_keys(table: PluginTable, dropped: frozenset[str], prefix: str) -> PluginTable:
+    """Remove the keys with these dotted names, and the tables that have no other keys."""
+    kept = {}
+    for name, value in table.items():
+        path = prefix + name
+        if isinstance(value, dict) and any(key.startswith(f"{path}.") for key in dropped):
+            if rest := _drop_keys(value, dropped, f"{path}."):
+                kept[name] = rest
+        elif path not in dropped:
+            kept[name] = value
+    return kept
+
+
+def _drop_login_settings(url: str, dropped: frozenset[str]) -> str:
+    """Remove the user and the driver's parameters from the URL of a database, unless they choose the database."""
+    if (parts := _DATABASE_URL.fullmatch(url)) is None:
+        return url
+    scheme, user, place, query = parts.groups("")
+    if "url.user" in dropped and (place.partition("/")[2] or not scheme.startswith("postgres")):
+        user = ""  # PostgreSQL's default database has the name of the user
+    if "url.parameters" in dropped:
+        query = "&".join(pair for pair in query.split("&") if pair.partition("=")[0] in _PLACE_PARAMETERS)
+    return f"{scheme}{user}{place}?{query}" if query else scheme + user + place
 
 
 COMPONENTS_SUFFIX = " with components.py"

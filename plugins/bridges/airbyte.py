@@ -50,6 +50,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
     """The streams of an Airbyte connector."""
 
     operational_options = CatalogSource.operational_options | {"manifest", "components"}
+    defining_options = frozenset({"program", "config", "streams"})
 
     @staticmethod
     def list_paths(options: AirbyteOptions) -> tuple[str, ...]:

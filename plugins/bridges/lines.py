@@ -21,6 +21,8 @@ class ExecOptions(ProgramOptions, kw_only=True):
 class ExecSource(ProgramSource[ExecOptions]):
     """The JSON lines that a program prints."""
 
+    defining_options = frozenset({"program", "config", "stream"})
+
     async def build_invocation(self, state: Any) -> Invocation:
         cursor = {} if state is None else {"COLLECT_CURSOR": to_json(state).decode()}
         return Invocation(files={"config.json": self.options.config}, variables=CONFIG_VARIABLES | cursor)
@@ -38,6 +40,8 @@ class ExecSource(ProgramSource[ExecOptions]):
 
 class ExecSink(ProgramSink[ProgramSinkOptions]):
     """Gives the records to a program as JSON lines."""
+
+    defining_options = frozenset({"program", "config"})
 
     async def write(self, batch: Batch) -> None:
         self.spool_messages(batch.records)

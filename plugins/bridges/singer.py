@@ -48,6 +48,8 @@ class TapOptions(CatalogOptions, kw_only=True):
 class TapSource(CatalogSource[TapOptions]):
     """The streams of a Singer tap."""
 
+    defining_options = frozenset({"program", "config", "streams", "metadata", "catalog"})
+
     def build_discovery_invocation(self) -> Invocation:
         return Invocation([*_CONFIG, "--discover"], {"config.json": self.options.config})
 
@@ -197,6 +199,7 @@ class TargetOptions(ProgramSinkOptions, kw_only=True):
 class TargetSink(ProgramSink[TargetOptions]):
     """Gives the records to a Singer target."""
 
+    defining_options = frozenset({"program", "config", "stream", "properties"})
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:

@@ -45,6 +45,7 @@ OptionsT = TypeVar("OptionsT", bound=ProgramSinkOptions)
 class ProgramSink(AppendSink[OptionsT]):
     """The base class of all sink bridges. A protocol adds `write` and `build_invocation`."""
 
+    operational_options = frozenset({"timeout", "appends", "check_config"})
     separates_streams = True
 
     async def initialize(self, context: PluginContext) -> None:

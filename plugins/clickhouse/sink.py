@@ -41,6 +41,7 @@ from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, Run, Shard, State, StateStore, Transfer
 from plugins.clickhouse.tables import StagedWrite, TablePreparer, count_lasting_rows, describe_loss, find_storage
+from plugins.option_kinds import LOGIN
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication, rank_run
 from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
@@ -79,7 +80,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
     """Tables of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    operational_options = frozenset({"password", "timeout"})
+    operational_options = LOGIN | {"timeout"}
+    defining_options = frozenset({"url", "table", "types", "on_delete"})
     typed = stages_runs = mirrors_changes = separates_sites = True
 
     @staticmethod

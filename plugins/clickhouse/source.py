@@ -35,6 +35,7 @@ from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Co
 from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
 from plugins.option_decoding import find_nearest_name
+from plugins.option_kinds import LOGIN
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -53,7 +54,8 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
     """Tables and views of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     declares_fields = True
-    operational_options = frozenset({"password", "timeout"})
+    operational_options = LOGIN | {"timeout"}
+    defining_options = frozenset({"url", "table"})
     stream_options = ("table",)
     columnar = counted_positions = True
     deterministic = False

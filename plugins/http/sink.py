@@ -96,6 +96,8 @@ class WebhookOptions(PluginOptions, kw_only=True):
 class WebhookSink(AppendSink[WebhookOptions]):
     """Posts the records to a URL, signed and in batches. The receiver may get some of them again after a failure."""
 
+    operational_options = frozenset({"headers", "auth", "batch_size", "secret", "timeout"})
+    defining_options = frozenset({"url", "params", "body"})
     modes = frozenset({"append", "upsert"})
     template_options = frozenset({"url"})
     needs_commit = True

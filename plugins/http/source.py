@@ -62,7 +62,14 @@ class HttpSource(Source[HttpOptions]):
     sharded = False
     limits_own_rate = True
     template_options = frozenset({"url"})
-    operational_options = frozenset({"response_actions", "auth", "cache", "headers", "max_bytes", "timeout"})
+    operational_options = frozenset({
+        "response_actions", "auth", "cache", "headers", "max_bytes", "timeout", "parent.headers", "parent.cache",
+        "parent.response_actions",
+    })  # fmt: skip
+    defining_options = frozenset({
+        "url", "method", "params", "body", "records", "format", "columns", "next", "has_more", "parent", "add_fields",
+        "formats", "window", "stream",
+    })  # fmt: skip
 
     @staticmethod
     def list_hosts(options: HttpOptions) -> list[str]:

@@ -39,6 +39,7 @@ from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
 from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
+from plugins.option_kinds import STORE_ACCESS
 from plugins.positions import is_same_position
 from plugins.runs import rank_run
 from plugins.site_tables import name_sites_owner
@@ -59,7 +60,7 @@ class LakeSink(Sink[OptionsT]):
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
     typed = mirrors_changes = routes_changes = separates_sites = True
-    operational_options = frozenset({"compact_files", "retention_days"})
+    operational_options = STORE_ACCESS | {"compact_files", "retention_days"}
 
     def __init__(self) -> None:
         self._create_sink: Callable[[str], Awaitable[Any]] | None = None

@@ -13,6 +13,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, Columns, 
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
+from plugins.option_kinds import STORE_ACCESS
 
 SHARD_BYTES, MAX_SHARDS = 64 << 20, 64
 OptionsT = TypeVar("OptionsT", bound=LakeSourceOptions)
@@ -29,6 +30,7 @@ class LakeSource(Source[OptionsT]):
     """A subclass sets `table_class`. A position is the version, the index of a file, and the rows read of that file."""
 
     declares_fields = True
+    operational_options = STORE_ACCESS
     table_class: ClassVar[type[LakeTable[Any]]]
     columnar = counted_positions = True
 

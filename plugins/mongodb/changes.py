@@ -40,6 +40,7 @@ from plugins.mongodb.events import (
 from plugins.mongodb.queries import get_comparison_type
 from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points, split_page
 from plugins.mongodb.values import RAW_OPTIONS, decode_native_document, find_non_json_fields, from_position, to_position
+from plugins.option_kinds import LOGIN
 
 EVENTS_PER_READ, BYTES_PER_READ, SECONDS_PER_READ = 2000, 4 << 20, 0.05
 """`read_events` stops asking for more events at any of these."""
@@ -75,7 +76,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
     """Changes of the collections of a MongoDB database. Each record is a document as it is after the change."""
 
     stream_options = ("stream", "collection")
-    operational_options = frozenset({"idle_timeout", "password", "timeout"})
+    operational_options = LOGIN | {"idle_timeout", "timeout"}
+    defining_options = frozenset({"url", "collection", "tables", "exclude", "initial_snapshot", "stream"})
     whole_table = (None, None, False)
 
     async def initialize(self, context: PluginContext) -> None:

@@ -59,6 +59,7 @@ from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDele
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.values import RAW_OPTIONS
+from plugins.option_kinds import LOGIN
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
@@ -105,6 +106,8 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
 class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
+    operational_options = LOGIN | {"timeout"}
+    defining_options = frozenset({"url", "collection", "types", "on_delete"})
     modes = frozenset({"upsert", "append", "replace"})
     typed = stages_runs = mirrors_changes = separates_sites = True
 

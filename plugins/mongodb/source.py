@@ -50,6 +50,7 @@ from plugins.mongodb.values import (
     read_document_size,
     to_position,
 )
+from plugins.option_kinds import LOGIN
 from plugins.selection import build_record_filter, check_field_exists, slice_range
 from plugins.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
@@ -88,7 +89,8 @@ class MongoSource(Source[MongoSourceOptions]):
     """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
-    operational_options = frozenset({"password", "timeout", "snapshot"})
+    operational_options = LOGIN | {"timeout", "snapshot"}
+    defining_options = frozenset({"url", "collection", "filter", "stream"})
     deduplicates_overlap = True
     stream_options = ("stream", "collection")
     _cluster_time: str | None = None

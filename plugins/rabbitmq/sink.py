@@ -12,6 +12,7 @@ from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Re
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from plugins.messages import fill_key_template
+from plugins.option_kinds import LOGIN
 from plugins.positions import encode_position
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
@@ -39,6 +40,9 @@ class RabbitSinkOptions(RabbitOptions, kw_only=True):
 
 class RabbitSink(AppendSink[RabbitSinkOptions]):
     """Messages to a RabbitMQ exchange, each confirmed by the server. After a crash the last ones may come twice."""
+
+    operational_options = LOGIN
+    defining_options = frozenset({"url", "exchange", "routing_key"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

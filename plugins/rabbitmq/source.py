@@ -26,6 +26,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import Idle, about
 from plugins.messages import MessageFormat, decode_message
+from plugins.option_kinds import LOGIN
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
 if TYPE_CHECKING:
@@ -65,7 +66,8 @@ class RabbitSource(Source[RabbitSourceOptions]):
     modes = frozenset({"incremental"})
     resumes_last_run = True
     replayable = False
-    operational_options = frozenset({"idle_timeout", "limit", "password"})
+    operational_options = LOGIN | {"idle_timeout", "limit"}
+    defining_options = frozenset({"url", "queue", "format", "properties", "stream"})
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

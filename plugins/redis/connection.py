@@ -14,6 +14,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import Route, explain_certificate_error, get_route, resolve_host
+from plugins.option_kinds import LOGIN
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ OptionsT = TypeVar("OptionsT", bound=RedisOptions)
 class RedisBaseSource(Source[OptionsT]):
     """The base class of all Redis sources. Each reads one shard."""
 
-    operational_options = frozenset({"idle_timeout", "password"})
+    operational_options = LOGIN | {"idle_timeout"}
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

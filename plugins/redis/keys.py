@@ -35,6 +35,7 @@ class RedisKeysOptions(RedisOptions, kw_only=True):
 class RedisSource(RedisBaseSource[RedisKeysOptions]):
     """Redis keys and their values: hashes, strings, lists and sets."""
 
+    defining_options = frozenset({"url", "keys", "json", "stream"})
     effect = Effect.AT_LEAST_ONCE
 
     async def discover(self) -> list[Stream]:

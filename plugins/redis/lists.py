@@ -49,6 +49,7 @@ class RedisListOptions(RedisOptions, kw_only=True):
 class RedisList(RedisBaseSource[RedisListOptions]):
     """Elements of a Redis list. Removes them after all sinks have stored them."""
 
+    defining_options = frozenset({"url", "key", "side", "format", "stream"})
     modes = frozenset({"incremental"})
     resumes_last_run = True
     replayable = False

@@ -35,6 +35,7 @@ from collect_node.plugin.context import SITE
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key_template
+from plugins.option_kinds import LOGIN
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
 
@@ -75,6 +76,8 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
 class RedisSink(Sink[RedisSinkOptions]):
     """Redis hashes, entries of a stream, or elements of a list."""
 
+    operational_options = LOGIN | {"max_length"}
+    defining_options = frozenset({"url", "hash", "list", "stream"})
     upserts_by_default = False  # a list and a stream cannot
     routes_changes = separates_sites = True
     modes = frozenset({"append", "upsert"})

@@ -54,6 +54,7 @@ def _parse_id(entry_id: str) -> list[int]:
 class RedisStream(RedisBaseSource[RedisStreamOptions]):
     """Entries of a Redis stream."""
 
+    defining_options = frozenset({"url", "key", "initial_snapshot", "stream"})
     modes = frozenset({"incremental"})
     resumes_last_run = True
 

@@ -19,6 +19,7 @@ from collect_node.plugin.options import (
     require_package,
 )
 from plugins.net import get_route, is_command, resolve_host
+from plugins.option_kinds import LOGIN
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool
 from plugins.sql.server import ServerDatabase
@@ -35,8 +36,8 @@ from plugins.sql.url import (
 
 COMMAND_CONNECT_TIMEOUT = 10
 """Seconds to connect while a user waits. A server of another kind may never answer."""
-OPERATIONAL_OPTIONS = frozenset({"password", "timeout", "tls"})
-"""Options that change how a source reads, not what."""
+OPERATIONAL_OPTIONS = LOGIN | {"timeout", "tls"}
+"""Options that change how a plugin connects, not what it reads or writes."""
 
 
 class SqlOptions(PluginOptions, kw_only=True):

@@ -60,6 +60,9 @@ class MysqlChangesOptions(SqlChangesOptions):
 class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     """Changes of the tables of a MySQL or MariaDB database. Each record is a row as it is after the change."""
 
+    defining_options = frozenset({
+        "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "path", "engine",
+    })  # fmt: skip
     _server: MysqlServer
     _catalog: LogCatalog
     _reader: TransactionReader

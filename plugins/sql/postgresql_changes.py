@@ -93,6 +93,11 @@ class _Snapshot(NamedTuple):
 class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     """Changes of the tables of a PostgreSQL schema. Each record is a row as it is after the change."""
 
+    defining_options = frozenset({
+        "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "publication", "temporary_slot",
+        "path", "engine",
+    })  # fmt: skip
+
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._stream: ReplicationStream | None = None

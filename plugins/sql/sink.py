@@ -42,7 +42,7 @@ from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager
-from plugins.sql.connection import SqlOptions, connect_database, list_database_files
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
 from plugins.sql.copies import TableCopy
 from plugins.sql.database import Database
 from plugins.sql.fitting import parse_column_type
@@ -129,6 +129,8 @@ class SqlSinkOptions(SqlOptions):
 class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
+    operational_options = OPERATIONAL_OPTIONS
+    defining_options = frozenset({"table", "schema", "types", "on_delete", "url", "path", "engine"})
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = separates_sites = True
     list_paths = staticmethod(list_database_files)

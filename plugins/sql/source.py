@@ -118,6 +118,7 @@ class SqlSource(Source[SqlSourceOptions]):
     declares_fields = True
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS | {"snapshot"}
+    defining_options = frozenset({"table", "schema", "exclude", "query", "key", "stream", "url", "path", "engine"})
     default_batch_records = 500  # more do not fit into the cache of a core
     columnar = True
     deduplicates_overlap = True

@@ -37,7 +37,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
     declares_fields = True
     modes = frozenset({"full", "incremental"})
-    operational_options = frozenset({"password", "timeout"})
+    operational_options = frozenset({"password", "timeout", "url.user"})
+    defining_options = frozenset({"url", "schema", "table"})
     stream_options = ("table",)
     deterministic = False
     deduplicates_overlap = misses_late_commits = True

@@ -261,6 +261,9 @@ class FieldsOptions(PluginOptions, kw_only=True):
 class FieldsTransform(Transform[FieldsOptions]):
     """Renames, drops, converts and masks fields, and filters records."""
 
+    defining_options = frozenset({
+        "flatten", "where", "keep", "drop", "rename", "types", "formats", "null", "mask", "mask_key", "set", "stream",
+    })  # fmt: skip
     typed = True
     operational_options = frozenset({"optional"})
     describe_names = staticmethod(FieldsOptions.describe_names)

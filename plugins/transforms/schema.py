@@ -58,6 +58,7 @@ class SchemaTransform(Transform[SchemaOptions]):
 
     typed = True
     operational_options = frozenset({"new_fields", "fields", "required"})
+    defining_options = frozenset({"stream"})
 
     @staticmethod
     def trace_key(options: SchemaOptions, stream: str, field: str, _: Type, /) -> str:

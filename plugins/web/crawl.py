@@ -90,6 +90,11 @@ class CrawlSource(Source[CrawlOptions]):
     operational_options = frozenset(
         {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "timeout", "user_agent"}
     )
+    defining_options = frozenset({
+        "urls", "hosts", "follow", "store", "items", "jsonld", "table", "fields", "detail", "types", "key", "streams",
+        "report_deleted", "include", "exclude", "depth", "max_pages", "links", "canonical", "robots",
+        "ignore_parameters", "keep_parameters", "render", "wait_for", "download", "stream",
+    })  # fmt: skip
     tracks_changes = compares_runs = True
 
     @staticmethod

@@ -61,6 +61,7 @@ class FeedSource(Source[FeedOptions]):
     limits_own_rate = True
     deterministic = False
     operational_options = frozenset({"headers", "max_bytes", "timeout"})
+    defining_options = frozenset({"url", "params", "stream"})
 
     async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose

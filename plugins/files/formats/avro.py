@@ -265,6 +265,7 @@ class AvroSource(SequenceSource[AvroOptions]):
     """Records of Avro files."""
 
     declares_fields = True
+    defining_options = FileSource.defining_options | {"types"}
     Reader = AvroReader
     suffixes = (".avro",)
 

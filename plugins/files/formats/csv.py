@@ -58,6 +58,10 @@ class CsvSource(FileSource[CsvOptions]):
     """Records of CSV files, plain or compressed."""
 
     declares_fields = True
+    defining_options = FileSource.defining_options | {
+        "delimiter", "quotechar", "escape", "header", "columns", "types", "infer", "encoding", "null", "quoted_null",
+        "trim", "null_padding", "comment", "skip_lines", "skip_below_header", "skip_footer",
+    }  # fmt: skip
     Reader = CsvReader
     suffixes = (".csv", ".tsv")
     columnar = True
@@ -150,6 +154,7 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True):
 class CsvSink(FileSink[CsvSinkOptions]):
     """A folder of CSV files, or a single file."""
 
+    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "columns", "delimiter", "null"})
     format = "csv"
     _is_provisional = False
     """The columns are those of an announcement, so the first records may still add some."""

@@ -266,6 +266,7 @@ def _format_title(cell: Any) -> str:
 class ExcelSource(SequenceSource[ExcelOptions]):
     """Sheets of Excel and LibreOffice workbooks."""
 
+    defining_options = SequenceSource.defining_options | {"types", "sheet", "header_row", "skip_footer", "null"}
     Reader = ExcelReader
     suffixes = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
     stream_options = ("stream", "sheet")

@@ -265,6 +265,7 @@ def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> It
 class JsonSource(FileSource[JsonOptions]):
     """Records of JSON documents: arrays, objects, or lists within them."""
 
+    defining_options = FileSource.defining_options | {"types", "records", "encoding"}
     Reader = JsonReader
     suffixes = (".json",)
     counts_records = True

@@ -91,6 +91,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
 class JsonlSource(LineSource[JsonlOptions]):
     """Records of JSON Lines files, plain or compressed."""
 
+    defining_options = LineSource.defining_options | {"types", "encoding"}
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
     log_modes = frozenset({"incremental", "range"})
@@ -125,6 +126,7 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True):
 class JsonlSink(FileSink[JsonlSinkOptions]):
     """A folder of JSON Lines files, or a single file."""
 
+    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp"})
     format = "jsonl"
 
     @property

@@ -86,6 +86,7 @@ class ParquetPart(PartWriter):
 class ParquetSink(FileSink[ParquetSinkOptions]):
     """A folder of Parquet files, or a single file."""
 
+    defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp", "types"})
     format = "parquet"
     typed = True
 

@@ -77,6 +77,7 @@ class TextReader(LineReader):
 class LinesSource(LineSource[LinesOptions]):
     """Lines of text files, such as logs, plain or compressed."""
 
+    defining_options = FileSource.defining_options | {"field", "pattern", "encoding"}
     Reader = TextReader
     default_batch_records = 4 * BATCH_RECORDS  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")

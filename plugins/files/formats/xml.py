@@ -268,6 +268,7 @@ class XmlReader(SequenceReader):
 class XmlSource(SequenceSource[XmlOptions]):
     """Elements of XML documents."""
 
+    defining_options = SequenceSource.defining_options | {"types", "records", "lists", "infer"}
     Reader = XmlReader
     suffixes = (".xml",)
     has_types = False

@@ -83,6 +83,7 @@ from plugins.files.writing.partitions import (
     parse_partition_path,
 )
 from plugins.formats import check_layouts
+from plugins.option_kinds import STORE_ACCESS
 from plugins.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
 
 if TYPE_CHECKING:
@@ -388,6 +389,11 @@ class PartitionReader(SegmentReader):
 class FileSource(Source[FileOptionsT]):
     """Everything a file source needs except the format. Subclasses set `Reader` and implement `_find_split_points`."""
 
+    operational_options = STORE_ACCESS | {"headers", "min_age"}
+    defining_options = frozenset({
+        "path", "compression", "member", "file_field", "hive_partitioning", "formats", "stream", "params", "s3",
+        "azure", "gcs", "sftp",
+    })  # fmt: skip
     modes = frozenset({"full", "incremental", "range"})
     counted_positions = True
     tracks_changes = True

@@ -86,6 +86,7 @@ from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
+from plugins.option_kinds import STORE_ACCESS
 from plugins.positions import is_same_position
 from plugins.site_tables import name_sites_owner
 
@@ -154,7 +155,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     modes = frozenset({"append", "replace"})
     stages_runs = separates_sites = True
-    operational_options = frozenset({"compact"})
+    operational_options = STORE_ACCESS | {"compact"}
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
