@@ -1,9 +1,10 @@
 """Orders sites by their status and sums them up, in the same way for the API, the command line and `collect top`."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plurals import format_count
+from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site, SiteSummary, SiteTask
 
 PROBLEM_RULES = {
@@ -85,3 +86,25 @@ def list_problem_lines(sites: Iterable[Site], limit: int = 20) -> list[str]:
 def describe_task_state(task: SiteTask) -> str:
     """Return the state of a task at a site, or "pausing" if the site has not fetched a pause yet."""
     return "pausing" if task.paused and task.state not in ("paused", "refused") else task.state
+
+
+def list_backlog_losses(sites: Iterable[Site], task_ids: Collection[str]) -> list[Loss]:
+    """List the rows that would stay undelivered if the sites no longer ran these tasks.
+
+    A site that is out of reach may have collected any number of rows since its last report.
+    """
+    losses = []
+    for site in sites:
+        is_silent = site.state != "online" and site.last_seen is not None
+        for task in site.tasks:
+            if task.task in task_ids and (is_silent or task.backlog_records):
+                cause = "is out of reach, and may have" if is_silent else "has"
+                losses.append(
+                    Loss(
+                        effect=f"the site {site.name} {cause} undelivered rows of {task.name}, which would stay in "
+                        "its backlog and not reach the sink",
+                        rows=None if is_silent else task.backlog_records,
+                        alternative=f"wait until `collect sites show {site.name}` shows it online without a backlog",
+                    )
+                )
+    return losses

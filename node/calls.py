@@ -139,6 +139,12 @@ class NoteAssignedAlert(Call[None], name="assigned-alert"):
     id: str
 
 
+class CountUndelivered(Call[int | None], name="undelivered"):
+    """Tasks -> upstream: count the buffered records of the local task with this id. None: the number is unknown."""
+
+    id: str
+
+
 class SortedTasks(msgspec.Struct):
     """`more`: the node has too many matching tasks to sort them all."""
 

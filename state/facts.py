@@ -344,6 +344,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     source_state: values that later runs pass to the source. schema: the inferred types, as JSON text to save memory.
     after: the streams that run first, because its records refer to theirs in a sink.
     serial: by default it does not run together with other streams, because each starts a program that calls one API.
+    reload: the revision of the task's last reload by key. The cursors and source state of earlier runs do not count.
     """
 
     name: str
@@ -366,6 +367,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     schema: str = ""
     after: list[str] = []
     serial: bool = False
+    reload: BoundedInt = 0
 
 
 class StreamState(Fact, frozen=True, array_like=True):

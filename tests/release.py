@@ -264,7 +264,7 @@ async def test_upgrade_keeps_the_output_until_a_reset(
         assert await run_copies(mesh, "run", *COPIES) == before
         async with a.open_client() as client:
             with pytest.raises(ProblemError) as refusal:
-                await client.replace_task("folder", {"name": "folder", **COPIES["literal"]})
+                await client.replace_task("folder", {"name": "folder", **COPIES["literal"]}, yes=True)
             assert (await client.add_site("berlin")).urls
         assert "--full-refresh" in str(refusal.value.problem.errors[0].remedy)
         after = await run_copies(mesh, "run --yes --full-refresh", "table", "folder", "literal", "sales")

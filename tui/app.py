@@ -170,8 +170,10 @@ class TopApp:
         self.draw_screen()
 
     async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
-        message = await watcher.control_tasks(command.action, *command.refs, site=command.site)
+        message, waiting = await watcher.send_command(command)
         self.ui = replace(self.ui, message=message)
+        if waiting is not None and watcher is self.watcher:
+            self.ui = replace(self.ui, unconfirmed=waiting)
         self.wake.set()
         self.draw_screen()
 

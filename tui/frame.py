@@ -48,6 +48,9 @@ def render_frame(
         "sites": _render_sites,
     }
     body = (_render_page if ui.page else renderers[ui.screen])(snapshot, ui, lines_left)
+    if ui.unconfirmed is not None and ui.unconfirmed.losses:
+        lines = [render_plain(line) for line in ui.unconfirmed.losses.split("\n")[: max(1, height // 4)]]
+        body = [Panel(Group(*lines), title="this would destroy data", title_align="left", border_style="yellow")]
     return Group(render_header(top), *body, render_status_line(ui, snapshot))
 
 

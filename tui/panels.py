@@ -289,7 +289,7 @@ def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     """Return the first that applies: a question, the text being typed, a message, or the keys."""
     if ui.unconfirmed is not None:
-        action, refs, site = ui.unconfirmed
+        action, refs, site, _ = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
         return f"{what} {describe_tasks(snapshot, refs)}{f' at {site}' if site else ''}?  y: yes, any other key: no"
     if ui.typing is not None:

@@ -31,12 +31,13 @@ class TextPage(NamedTuple):
 class ControlCommand(NamedTuple):
     """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N.
 
-    `site`: only at this site.
+    `site`: only at this site. `losses`: what the node says that it would destroy; confirming the command accepts that.
     """
 
     action: str
     refs: tuple[str, ...]
     site: str | None = None
+    losses: str = ""
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):

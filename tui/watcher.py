@@ -10,13 +10,13 @@ from typing import Any
 
 import msgspec
 
-from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
 from collect_node.site_status import sort_sites
 from tui.pages import MESH_PAGES, SITE_PAGES, TASK_PAGES
-from tui.view import HISTORY_LENGTH, STATE_ORDER, Snapshot, TextPage, UiState, describe_tasks
+from tui.view import HISTORY_LENGTH, STATE_ORDER, ControlCommand, Snapshot, TextPage, UiState, describe_tasks
 
 PAGE_SIZE = 1000
 """Tasks in one answer, at most."""
@@ -109,12 +109,31 @@ class MeshWatcher:
         except ProblemError as error:
             return [str(error)]
 
-    async def control_tasks(self, action: str, *refs: str, site: str | None = None) -> str:
-        """Carry out a `ControlCommand`. Returns the message to show."""
+    async def send_command(self, command: ControlCommand) -> tuple[str, ControlCommand | None]:
+        """Carry out a command. Returns the message to show, and the part that waits because it would destroy data."""
+        losses: dict[str, str] = {}
+        message = await self.control_tasks(
+            command.action, *command.refs, site=command.site, yes=bool(command.losses), on_loss=losses.__setitem__
+        )
+        waiting = command._replace(refs=tuple(losses), losses="\n".join(losses.values()))
+        return message, waiting if losses else None
+
+    async def control_tasks(
+        self,
+        action: str,
+        *refs: str,
+        site: str | None = None,
+        yes: bool = False,
+        on_loss: Callable[[str, str], None] = lambda _ref, _text: None,
+    ) -> str:
+        """Apply an action. Returns the message to show. `on_loss` gets each task that needs `yes`, and the reason."""
         done, refused = [], []
         for ref in refs:
             try:
-                done.append(await self._control_task(action, ref, site))
+                done.append(await self._control_task(action, ref, site, yes=yes))
+            except Unconfirmed as error:
+                on_loss(ref, error.problem.detail)
+                refused.append(error.problem.detail)
             except ProblemError as error:
                 refused.append(f"{describe_tasks(self.snapshot, [ref])}: {error}")
             except Unreachable as error:
@@ -124,10 +143,10 @@ class MeshWatcher:
             return (done or refused)[0]
         return "; ".join([f"{action}: {len(done):,} of {format_count(len(refs), 'task')}", *refused[:1]])
 
-    async def _control_task(self, action: str, ref: str, site: str | None) -> str:
+    async def _control_task(self, action: str, ref: str, site: str | None, *, yes: bool) -> str:
         key, _, text = action.partition("=")
         if not text:
-            task = await self.client.control_task(ref, action, site=site)
+            task = await self.client.control_task(ref, action, site=site, yes=yes)
             if site:
                 return f"{task.name}: {action} requested at {site}"
             state = "deleted" if action == "delete" else task.state

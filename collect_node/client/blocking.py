@@ -154,7 +154,7 @@ class Client:
     wait = _wrap_call(AsyncClient.wait)
     apply_task = _wrap_call(AsyncClient.apply_task)
     find_task_by_spec = _wrap_call(AsyncClient.find_task_by_spec)
-    would_lose_state = _wrap_call(AsyncClient.would_lose_state)
+    list_edit_losses = _wrap_call(AsyncClient.list_edit_losses)
     check_removed_sinks = _wrap_call(AsyncClient.check_removed_sinks)
     submit_task = _wrap_call(AsyncClient.submit_task)
     submit_with_sinks = _wrap_call(AsyncClient.submit_with_sinks)

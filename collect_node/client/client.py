@@ -12,7 +12,7 @@ import msgspec
 
 from collect_node.client import runs
 from collect_node.client.connection import NDJSON, Connection, Query, QueryValue, RequestOptions, T
-from collect_node.client.errors import InvalidInput, ProblemError, RunFailed, Unreachable, WaitTimeout
+from collect_node.client.errors import InvalidInput, ProblemError, RunFailed, Unconfirmed, Unreachable, WaitTimeout
 from collect_node.client.task_files import TaskInput, list_sink_tasks, load_tasks
 from collect_node.schema.access import (
     AccessToken,
@@ -48,6 +48,7 @@ from collect_node.schema.cluster import (
 from collect_node.schema.connections import ConnectionChange, ConnectionInfo, ConnectionSpec, ConnectionTest
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from collect_node.schema.diff import DiffResult
+from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.results import RunResult
 from collect_node.schema.sites import Site, SiteInvitation
 from collect_node.schema.tasks import (
@@ -60,6 +61,7 @@ from collect_node.schema.tasks import (
     ErrorEntry,
     FailureSummary,
     LogEntry,
+    Problem,
     Run,
     Shard,
     StreamDetail,
@@ -89,15 +91,20 @@ class AsyncClient(Connection):
             filter. A token that belongs to a tenant does not need it.
         if_match: The `revision` that you last read. If it has changed since, the request fails with status 412.
         plan: Report what would happen, and change nothing.
+        yes: Accept that the call destroys data, for example rows that only the copy still has.
+        reload: Instead of starting over, read all rows again and update them by key. Other rows of the copy stay.
 
     Every method can raise:
+        Unconfirmed: The call would destroy data, and `yes` was not given. Nothing was changed.
         ProblemError: The mesh refused the request, for example with status 404 for an unknown task.
         Unreachable: No node answered.
     """
 
     # ---- whole jobs
 
-    async def submit(self, task: TaskInput, *, durability: int | None = None, force: bool = False) -> list[Task]:
+    async def submit(
+        self, task: TaskInput, *, durability: int | None = None, force: bool = False, yes: bool = False
+    ) -> list[Task]:
         """Submit a dict, a `TaskFile` or the file at a path, as `collect submit` does. Pass the result to `wait`.
 
         The result has one task, unless the file has several tasks or several `sinks`. Submitting a named task again
@@ -106,39 +113,35 @@ class AsyncClient(Connection):
         tasks: list[Task] = []
         for spec in load_tasks(task):
             if "sinks" in spec:
-                tasks += await self.submit_with_sinks(spec, durability=durability, force=force)
+                tasks += await self.submit_with_sinks(spec, durability=durability, force=force, yes=yes)
             else:
-                tasks.append(await self.submit_task(spec, durability=durability, force=force))
+                tasks.append(await self.submit_task(spec, durability=durability, force=force, yes=yes))
         return tasks
 
-    async def apply(self, task: TaskInput, *, reset: bool = False) -> list[Task]:
+    async def apply(self, task: TaskInput, *, reload: bool = False, yes: bool = False) -> list[Task]:
         """Make the mesh match a dict, a `TaskFile` or the file at a path, as `collect task apply` does.
 
         A new task is submitted. An existing task is changed from its next run on, and no run is started.
 
-        Args:
-            task: The task. It needs a name.
-            reset: Allow a change after which the task forgets its cursor, and its next run replaces what it collected.
-
         Raises:
-            InvalidInput: The task has no name, or its change needs `reset`. No task was changed.
+            InvalidInput: The task has no name. No task was changed.
 
         """
-        return [after for _, after in await self._apply_tasks(task, reset=reset)]
+        return [after for _, after in await self._apply_tasks(task, reload=reload, yes=yes)]
 
-    async def _apply_tasks(self, task: TaskInput, *, reset: bool) -> list[tuple[Task | None, Task]]:
+    async def _apply_tasks(self, task: TaskInput, *, reload: bool, yes: bool) -> list[tuple[Task | None, Task]]:
         files = load_tasks(task)
         for file in files:
             if not isinstance(file.get("name"), str):
                 raise InvalidInput("the task has no name, so it cannot be found again; add one")
-            for plan in await self.plan_task(file):
-                if not reset and await self.would_lose_state(plan):
-                    loss = "its next run would forget the cursor and replace all that was collected"
-                    remedy = "pass reset=True to `apply` if you want that"
-                    raise InvalidInput(f"{plan.name}: after a change of {', '.join(plan.changes)}, {loss}; {remedy}")
+            await self.plan_task(file)
+        specs = [spec for file in files for spec in list_sink_tasks(file)]
+        if not (yes or reload) and (losses := await self.list_edit_losses(specs)):
+            detail = describe_losses(losses)
+            raise Unconfirmed(Problem(type="unconfirmed", title="", status=UNCONFIRMED, detail=detail, losses=losses))
         changes: list[tuple[Task | None, Task]] = []
         for file in files:
-            changes += [await self.apply_task(spec) for spec in list_sink_tasks(file)]
+            changes += [await self.apply_task(spec, reload=reload, yes=yes) for spec in list_sink_tasks(file)]
             changes[-1][1].warnings += await self.check_removed_sinks(file)
         return changes
 
@@ -149,6 +152,8 @@ class AsyncClient(Connection):
         timeout: float | None = None,
         check: bool = True,
         full_refresh: bool = False,
+        reload: bool = False,
+        yes: bool = False,
         tenant: str | None = None,
         on_progress: runs.OnProgress | None = None,
     ) -> RunResult:
@@ -159,13 +164,17 @@ class AsyncClient(Connection):
         """
         deadline, tasks = runs.compute_deadline(timeout), list[Task]()
         if isinstance(task, str):
-            tasks = await self.start_run(task, full_refresh=full_refresh, tenant=tenant, timeout=timeout)
+            tasks = await self.start_run(
+                task, full_refresh=full_refresh, reload=reload, yes=yes, tenant=tenant, timeout=timeout
+            )
         else:
-            for before, after in await self._apply_tasks(task, reset=False):
+            for before, after in await self._apply_tasks(task, reload=reload, yes=yes):
                 if before is None and not runs.is_recurring(after):
                     tasks.append(after)  # the submit has started its first run
                 else:
-                    tasks += await self.start_run(after.id, full_refresh=full_refresh, timeout=timeout)
+                    tasks += await self.start_run(
+                        after.id, full_refresh=full_refresh, reload=reload, yes=yes, timeout=timeout
+                    )
         return await self.wait(tasks, timeout=deadline - monotonic(), check=check, on_progress=on_progress)
 
     async def start_run(
@@ -173,6 +182,8 @@ class AsyncClient(Connection):
         ref: str,
         *,
         full_refresh: bool = False,
+        reload: bool = False,
+        yes: bool = False,
         streams: Iterable[str] = (),
         accept_sink: bool = False,
         accept_new: bool = False,
@@ -190,19 +201,20 @@ class AsyncClient(Connection):
             "streams": _list_strings(streams),
             "accept_sink": accept_sink,
             "accept_new": accept_new,
+            "reload": reload,
         }
         deadline, started = runs.compute_deadline(timeout), list[Task]()
         await self._learn_nodes()
         for task in await self.find_tasks(ref, tenant=tenant):
             started.append(
-                await self._queue_run(task, {key: value for key, value in options.items() if value}, deadline)
+                await self._queue_run(task, {key: value for key, value in options.items() if value}, deadline, yes=yes)
             )
         return started
 
-    async def _queue_run(self, task: Task, arguments: dict[str, Any], deadline: float) -> Task:
+    async def _queue_run(self, task: Task, arguments: dict[str, Any], deadline: float, *, yes: bool) -> Task:
         while True:
             try:
-                return await self.control_task(task.id, "run", arguments)
+                return await self.control_task(task.id, "run", arguments, yes=yes)
             except ProblemError as error:
                 if error.code != "running":
                     raise
@@ -259,7 +271,13 @@ class AsyncClient(Connection):
     # ---- submitting tasks
 
     async def submit_task(
-        self, spec: Any, *, durability: int | None = None, force: bool = False, key: str | None = None
+        self,
+        spec: Any,
+        *,
+        durability: int | None = None,
+        force: bool = False,
+        yes: bool = False,
+        key: str | None = None,
     ) -> Task:
         """Create a task, and return without waiting for it. Submitting a named task again starts another run.
 
@@ -267,30 +285,43 @@ class AsyncClient(Connection):
             spec: The content of a task file, as a dict.
             durability: How many disks must hold the task before the node answers: 1 or 2.
             force: Collect everything again, including ranges that were already collected.
+            yes: Accept that the task starts over, and replaces rows that only its copy still has.
             key: An idempotency key. Repeating the call with the same key returns the same task.
 
         Raises:
             ProblemError: With status 422 if the spec is invalid. `problem.errors` lists every error.
 
         """
-        query: Query = {"durability": durability, "force": force}
+        query: Query = {"durability": durability, "force": force, "yes": yes}
         return await self.request("POST", "/v1/tasks", Task, json=spec, query=query, key=key)
 
     async def submit_with_sinks(
-        self, spec: Any, *, durability: int | None = None, force: bool = False, key: str | None = None
+        self,
+        spec: Any,
+        *,
+        durability: int | None = None,
+        force: bool = False,
+        yes: bool = False,
+        key: str | None = None,
     ) -> list[Task]:
         """Create one task, named NAME.SINK, for each of the `sinks` of a spec. See `submit_task` for the arguments."""
-        query: Query = {"durability": durability, "force": force}
+        query: Query = {"durability": durability, "force": force, "yes": yes}
         return await self.request("POST", "/v1/tasks", list[Task], json=spec, query=query, key=key)
 
     async def submit_batch(
-        self, body: bytes, *, durability: int | None = None, force: bool = False, key: str | None = None
+        self,
+        body: bytes,
+        *,
+        durability: int | None = None,
+        force: bool = False,
+        yes: bool = False,
+        key: str | None = None,
     ) -> BulkSubmitResult:
         """Create many tasks in one request. `body` has one JSON spec on each line, and at most 16 MiB.
 
         An invalid line is reported in the result and does not block the others. See `submit_task` for the options.
         """
-        query: Query = {"durability": durability, "force": force}
+        query: Query = {"durability": durability, "force": force, "yes": yes}
         return await self.request(
             "POST", "/v1/tasks/batch", BulkSubmitResult, body=body, media=NDJSON, query=query, key=key
         )
@@ -303,11 +334,13 @@ class AsyncClient(Connection):
         """Read the first records of a spec on a node, and store nothing. Returns the answer of `POST /v1/tasks/try`."""
         return await self.request("POST", "/v1/tasks/try", dict[str, Any], json=spec)
 
-    async def apply_task(self, spec: dict[str, Any]) -> tuple[Task | None, Task]:
+    async def apply_task(
+        self, spec: dict[str, Any], *, reload: bool = False, yes: bool = False
+    ) -> tuple[Task | None, Task]:
         """Replace the task that has the name of `spec`, or submit it. Return it before and after the change."""
         if before := await self.find_task_by_spec(spec):
-            return before, await self.replace_task(before.id, spec, if_match=before.revision)
-        return None, await self.submit_task(spec)
+            return before, await self.replace_task(before.id, spec, if_match=before.revision, reload=reload, yes=yes)
+        return None, await self.submit_task(spec, yes=yes)
 
     async def find_task_by_spec(self, spec: dict[str, Any]) -> Task | None:
         """Return the task with the name and the tenant of `spec`, if it exists."""
@@ -315,10 +348,13 @@ class AsyncClient(Connection):
         named = (task for task in page.items if task.name == spec["name"])
         return min(named, key=lambda task: task.superseded_by is not None, default=None)
 
-    async def would_lose_state(self, plan: SubmitPlan) -> bool:
-        """Check whether applying the changes of a plan would make its task lose a cursor or its coverage."""
-        task = await self.get_task(plan.task) if plan.anew and plan.task else None
-        return task is not None and task.mode != "full" and (task.run is not None or "sites" in task.spec)
+    async def list_edit_losses(self, specs: Iterable[dict[str, Any]]) -> list[Loss]:
+        """List what `apply_task` would destroy in the existing tasks with the names of these specs."""
+        losses: list[Loss] = []
+        for spec in specs:
+            if task := await self.find_task_by_spec(spec):
+                losses += (await self.plan_edit(task.id, spec)).losses
+        return losses
 
     async def check_removed_sinks(self, spec: dict[str, Any], label: str = "the task file") -> list[str]:
         """Return a warning for each sink that is no longer among the `sinks` of `spec`. Its task keeps running."""
@@ -527,6 +563,7 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         if_match: int | None = None,
         site: str | None = None,
+        yes: bool = False,
     ) -> Task:
         """Apply an action to a task, for example `control_task("orders", "run", {"full_refresh": True})`.
 
@@ -539,6 +576,7 @@ class AsyncClient(Connection):
             tenant: The tenant of the task.
             if_match: The expected revision of the task.
             site: For a task with `sites`: run, pause, resume or retry it only at this site.
+            yes: Accept that the action destroys data.
 
         Raises:
             ProblemError: With status 409 if the state of the task does not allow the action.
@@ -547,8 +585,8 @@ class AsyncClient(Connection):
         if action == "delete":
             if site is not None:
                 raise InvalidInput("a task cannot be deleted at one site: pause it there, or change the site's labels")
-            return await self.delete_task(ref, tenant=tenant, if_match=if_match)
-        options: RequestOptions = {"json": arguments or {}, "if_match": if_match, "query": {"site": site}}
+            return await self.delete_task(ref, tenant=tenant, if_match=if_match, yes=yes)
+        options: RequestOptions = {"json": arguments or {}, "if_match": if_match, "query": {"site": site, "yes": yes}}
         return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, **options)
 
     async def control_tasks(
@@ -561,6 +599,7 @@ class AsyncClient(Connection):
         name: str | None = None,
         last_run: str | None = None,
         all: bool = False,  # noqa: A002 -- the parameter's name in the API
+        yes: bool = False,
         on_warning: Callable[[str], None] = lambda _: None,
     ) -> int:
         """Apply an action of `control_task` to all tasks that match the filters of `list_tasks`. Return their number.
@@ -569,7 +608,9 @@ class AsyncClient(Connection):
         called with each warning, for example about a replication slot that could not be dropped.
         """
         query: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
-        answer = await self.request("POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query=query)
+        answer = await self.request(
+            "POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query={**query, "yes": yes}
+        )
         for warning in answer.warnings:
             on_warning(warning)
         return answer.told
@@ -589,32 +630,46 @@ class AsyncClient(Connection):
         return await self._change("POST", EditPlan, "tasks", ref, "plan", tenant=tenant, json=spec)
 
     async def replace_task(
-        self, ref: str, spec: Any, *, tenant: str | None = None, if_match: int | None = None
+        self,
+        ref: str,
+        spec: Any,
+        *,
+        tenant: str | None = None,
+        if_match: int | None = None,
+        reload: bool = False,
+        yes: bool = False,
     ) -> Task:
         """Replace the whole spec of a task. The new spec applies from the next run.
 
         A task with change data capture begins that run at once.
         """
-        return await self._change("PUT", Task, "tasks", ref, tenant=tenant, json=spec, if_match=if_match)
+        query: Query = {"reload": reload, "yes": yes}
+        return await self._change("PUT", Task, "tasks", ref, tenant=tenant, json=spec, if_match=if_match, query=query)
 
     async def delete_task(
-        self, ref: str, *, tenant: str | None = None, if_match: int | None = None, keep_slot: bool = False
+        self,
+        ref: str,
+        *,
+        tenant: str | None = None,
+        if_match: int | None = None,
+        keep_slot: bool = False,
+        yes: bool = False,
     ) -> Task:
         """Delete a task and its history, and return it as it was. Its published records stay in the sink.
 
         Its replication slot is dropped, unless you set `keep_slot`. If that fails, the result has a warning.
         """
         return await self._change(
-            "DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match, query={"keep_slot": keep_slot or None}
+            "DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match, query={"keep_slot": keep_slot, "yes": yes}
         )
 
     async def set_cursor(self, ref: str, cursor: Any, *, tenant: str | None = None) -> Task:
         """Move the cursor of an incremental task. Its next run continues from that value."""
         return await self._change("PUT", Task, "tasks", ref, "state", json={"cursor": cursor}, tenant=tenant)
 
-    async def reset_state(self, ref: str, *, tenant: str | None = None) -> Task:
+    async def reset_state(self, ref: str, *, tenant: str | None = None, yes: bool = False) -> Task:
         """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""
-        return await self._change("DELETE", Task, "tasks", ref, "state", tenant=tenant)
+        return await self._change("DELETE", Task, "tasks", ref, "state", tenant=tenant, query={"yes": yes})
 
     async def mark_run_normal(
         self, ref: str, *, run: str | None = None, undo: bool = False, tenant: str | None = None
@@ -627,10 +682,16 @@ class AsyncClient(Connection):
         return await self.control_task(ref, "backfill", {"from": start, "to": end}, tenant=tenant)
 
     async def discard_dead_letters(
-        self, ref: str, *, tenant: str | None = None, cause: str | None = None, ids: Iterable[str] | None = None
+        self,
+        ref: str,
+        *,
+        tenant: str | None = None,
+        cause: str | None = None,
+        ids: Iterable[str] | None = None,
+        yes: bool = False,
     ) -> Task:
         """Delete dead letters of a task without delivering them: all, or those with this `cause` or these `ids`."""
-        query = {"cause": cause, "ids": None if ids is None else ",".join(_list_strings(ids)) or ","}
+        query: Query = {"cause": cause, "ids": None if ids is None else ",".join(_list_strings(ids)) or ",", "yes": yes}
         return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant, query=query)
 
     # ---- sites
@@ -644,6 +705,7 @@ class AsyncClient(Connection):
         expires: Duration | None = None,
         urls: Iterable[str] = (),
         replace: bool = False,
+        yes: bool = False,
     ) -> SiteInvitation:
         """Add a site, and return the one-time token with which it joins.
 
@@ -654,11 +716,12 @@ class AsyncClient(Connection):
             expires: How long the token is valid. By default 7 days.
             urls: The HTTPS addresses that the site dials, if they are not those of the nodes.
             replace: Issue a token although the site has joined, for a new computer. The old one is refused at once.
+            yes: With `replace`: accept that the old computer cannot deliver its backlog.
 
         """
         body = {"name": name, "labels": None if labels is None else dict(labels), "tenant": tenant, "expires": expires}
         more = {"urls": _list_strings(urls), "replace": replace}
-        return await self.request("POST", "/v1/sites", SiteInvitation, json=body | more)
+        return await self.request("POST", "/v1/sites", SiteInvitation, json=body | more, query={"yes": yes})
 
     async def list_sites(
         self, *, task: str | None = None, label: Mapping[str, str] | Iterable[str] = (), tenant: str | None = None
@@ -675,13 +738,13 @@ class AsyncClient(Connection):
         """Get a site, with the state of each of its tasks."""
         return await self._get(Site, "sites", name)
 
-    async def relabel_site(self, name: str, labels: Mapping[str, str | None]) -> Site:
+    async def relabel_site(self, name: str, labels: Mapping[str, str | None], *, yes: bool = False) -> Site:
         """Set labels of a site; None removes a label. The site starts and stops tasks accordingly."""
-        return await self._change("PATCH", Site, "sites", name, json={"labels": dict(labels)})
+        return await self._change("PATCH", Site, "sites", name, json={"labels": dict(labels)}, query={"yes": yes})
 
-    async def revoke_site(self, name: str) -> Site:
+    async def revoke_site(self, name: str, *, yes: bool = False) -> Site:
         """Refuse a site's token and credential from now on. The rows that it has delivered stay."""
-        return await self._change("DELETE", Site, "sites", name)
+        return await self._change("DELETE", Site, "sites", name, query={"yes": yes})
 
     # ---- nodes
 
@@ -1084,12 +1147,14 @@ class AsyncClient(Connection):
         task: str | None = None,
         tenant: str | None = None,
         plan: bool = False,
+        yes: bool = False,
     ) -> list[DeletionReport]:
         """Permanently delete the records whose `field` equals one of `values` from sinks and dead letters.
 
         Values are compared as exact text. See `apply_retention` for `task` and the timeout.
         """
-        body, query = {"field": field, "values": _list_strings(values), "task": task, "plan": plan}, {"tenant": tenant}
+        body = {"field": field, "values": _list_strings(values), "task": task, "plan": plan}
+        query: Query = {"tenant": tenant, "yes": yes}
         return await self.request("POST", "/v1/erasures", list[DeletionReport], json=body, query=query)
 
     async def _change(

@@ -4,8 +4,6 @@ from collections.abc import Iterable
 
 import msgspec
 
-from collect_node.plurals import format_count
-
 UNCONFIRMED = 428
 """The HTTP status of a request that would destroy data, and was sent without `yes=true`."""
 MAX_NAMED_TABLES = 10
@@ -40,7 +38,9 @@ def _describe_loss(loss: Loss) -> str:
     if (omitted := len(loss.tables) - MAX_NAMED_TABLES) > 0:
         tables += f" and {omitted:,} more"
     extent = [tables] if tables else []
-    if loss.rows != 0:
-        extent.append("an unknown number of rows" if loss.rows is None else format_count(loss.rows, "row"))
+    if loss.rows is None:
+        extent.append("an unknown number of rows")
+    elif loss.rows:
+        extent.append("1 row" if loss.rows == 1 else f"{loss.rows:,} rows")
     text = f"{loss.effect} ({': '.join(extent)})" if extent else loss.effect
     return f"{text}; {loss.alternative}." if loss.alternative else f"{text}."

@@ -452,6 +452,7 @@ class EditPlan(msgspec.Struct, kw_only=True):
     - `changes`: the current and the new values by JSON pointer.
     - `effects`: what happens after the change, as sentences.
     - `starts_over`: the task, or some of its streams, would be collected again from the beginning.
+    - `losses`: what the change would destroy. If there are any, it needs `yes=true`.
     """
 
     revision: int
@@ -459,6 +460,7 @@ class EditPlan(msgspec.Struct, kw_only=True):
     effects: list[str]
     warnings: list[str]
     starts_over: bool
+    losses: list[Loss] = []
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):

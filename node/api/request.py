@@ -178,6 +178,7 @@ class RunBody(RequestBody):
     replace the records in the sinks. `accept_sink`: continue with the sinks as they are. `streams`: limit the full
     refresh to the streams with these names or patterns. `queue`: if a run is in progress, start this one after it;
     a full refresh cannot be queued. `accept_new`: copy the new tables and columns that the task has held back.
+    `reload`: read all rows again and update them by key, which keeps the others.
     """
 
     full_refresh: bool = False
@@ -185,6 +186,7 @@ class RunBody(RequestBody):
     accept_new: bool = False
     streams: list[Annotated[str, msgspec.Meta(min_length=1, max_length=256)]] = []
     queue: bool = False
+    reload: bool = False
 
 
 class RetryBody(RequestBody):

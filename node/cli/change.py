@@ -3,27 +3,31 @@
 import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from typing import Annotated, Any
 
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
 from collect_node.site_status import format_summary
-from node.cli.failures import USAGE, CommandError, UsageError, build_refusal_error, choose_refusal_code, sanitize_text
+from node.cli.failures import CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.output import format_changes, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
+    Flag,
     Ref,
     T,
     Tenant,
     Yes,
-    ask_confirmation,
     call_mesh,
+    confirm_losses,
     parse_value,
     report_refusals,
+    send_confirmed,
 )
 from node.cli.sites import confirm_unassignment, fetch_site_summaries
 from node.cli.spec_files import Specs, read_spec_files
@@ -69,19 +73,22 @@ def set_fields(
 
 def apply_files(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
+    reload: Flag = False,
     yes: Yes = False,
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Make tasks match their files: submit new tasks, and change those that exist.
 
-    A changed task keeps its cursor and what it has collected, unless you change what it collects; then you are
-    asked first. The changes apply from its next run; `collect run` starts one.
+    A changed task keeps its cursor and what it has collected, unless you change what it collects. It then starts
+    over, and you are asked first if that would drop rows which the source may no longer have.
+    The changes apply from its next run; `collect run` starts one.
     For example:
 
         collect task apply weather.toml
 
     Args:
         files: Task files. Each task needs a name. Use - for standard input.
+        reload: Instead of starting over, read all rows again and update them by key. Other rows stay as they are.
     """
     specs = read_spec_files(files, "task apply")
     for label, spec in specs:
@@ -91,12 +98,16 @@ def apply_files(
     for _, spec in tasks:
         if isinstance(spec.get("sites"), dict) and (lost := call_mesh(endpoint, partial(_list_lost_sites, spec))):
             confirm_unassignment([spec["name"]], lost, yes=yes)
-    if not yes and (losses := call_mesh(endpoint, lambda client: _list_state_losses(client, tasks))):
-        print("\n".join(losses))
-        ask_confirmation("forget cursor and coverage, and collect everything again?")
+    confirmed: set[str] = set()
+    if not (yes or reload):
+        losses = call_mesh(endpoint, lambda client: _list_losses(client, tasks))
+        confirm_losses([loss for listed in losses.values() for loss in listed], yes=False)
+        confirmed = {name for name, listed in losses.items() if listed}
 
     async def apply_specs(client: AsyncClient) -> list[CommandError]:
-        _, refused = await send_each_spec(tasks, lambda spec: _apply_spec(client, spec))
+        _, refused = await send_each_spec(
+            tasks, lambda spec: _apply_spec(client, spec, reload=reload, yes=yes or _identify_task(spec) in confirmed)
+        )
         for label, spec in specs:
             for warning in await client.check_removed_sinks(spec, label):
                 print_warning(warning)
@@ -119,24 +130,27 @@ async def _list_lost_sites(spec: dict[str, Any], client: AsyncClient) -> list[st
     try:
         (plan,) = await client.plan_task(spec)
         sites = await client.list_sites(task=plan.task, tenant=plan.tenant) if plan.task else []
-    except ProblemError:  # it is reported when the file is applied
-        return []
+    except ProblemError as error:
+        if error.problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise
+        return []  # an error in the file is reported when it is applied
     return [site.name for site in sites if not spec["sites"].items() <= site.labels.items()]
 
 
-async def _list_state_losses(client: AsyncClient, specs: Specs) -> list[str]:
-    """List the changes that would make a task lose its cursor or its coverage."""
-    lines = []
+def _identify_task(spec: dict[str, Any]) -> str:
+    return f"{spec.get('tenant', 'default')}/{spec['name']}"
+
+
+async def _list_losses(client: AsyncClient, specs: Specs) -> dict[str, list[Loss]]:
+    """List what the change of each task would destroy, so that the user is asked before any task is changed."""
+    losses = {}
     for _, spec in specs:
         try:
-            (plan,) = await client.plan_task(spec)
-            if await client.would_lose_state(plan):
-                lines += [f"{plan.name}: {line}" for line in format_changes(plan.changes)]
-                lines += [f"{plan.name}: {sanitize_text(warning)}" for warning in plan.warnings]
+            losses[_identify_task(spec)] = await client.list_edit_losses([spec])
         except ProblemError as error:
-            if choose_refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
+            if error.problem.status >= HTTPStatus.INTERNAL_SERVER_ERROR:  # others are reported when it is applied
                 raise
-    return lines
+    return losses
 
 
 def _build_patch(changes: tuple[str, ...]) -> dict[str, Any]:
@@ -165,9 +179,9 @@ async def send_each_spec(
     return results, refused
 
 
-async def _apply_spec(client: AsyncClient, spec: dict[str, Any]) -> None:
+async def _apply_spec(client: AsyncClient, spec: dict[str, Any], *, reload: bool, yes: bool) -> None:
     """Replace the task, or submit it if it is new."""
-    before, after = await client.apply_task(spec)
+    before, after = await send_confirmed(partial(client.apply_task, spec, reload=reload), yes=yes)
     await fetch_site_summaries(client, [after])
     if before:
         _print_task_changes(before, after)

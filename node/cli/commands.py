@@ -144,6 +144,35 @@ COMMANDS = {
 }
 """The words of a command -> "module:function" in node.cli. Help lists subcommands in this order."""
 
+EFFECTS = {
+    "reads": (
+        "connections list", "connections test", "connections streams", "try", "list", "show", "logs", "why", "top",
+        "task watch", "task wait", "task report", "state get", "secrets list", "plugins", "plugins show",
+        "connectors show", "connectors list", "alert list", "alert show", "alert silences", "cluster",
+        "cluster compare", "sites", "sites list", "sites show", "doctor", "config list", "config get", "config history",
+        "resources", "backup status", "access list", "access audit", "token api", "token list", "token revoked",
+        "tenant list", "tenant show",
+    ),
+    "changes": (
+        "connections add", "connections remove", "open", "task set", "task pause", "task resume", "task retry",
+        "task cancel", "task export", "task move", "state set", "secrets set", "secrets delete", "plugins new",
+        "connectors install", "connectors remove", "alert ack", "alert silence", "alert unsilence", "alert normal",
+        "alert send", "alert resolve", "alert test", "cluster drain", "cluster verify", "cluster retention",
+        "cluster bench tasks", "cluster bench records", "config set", "config unset", "config rollback",
+        "resources allocate", "resources release", "backup key", "backup drill", "backup restore", "access login",
+        "access logout", "access create", "access revoke", "token join", "token withdraw", "token rotate",
+        "token revoke-node", "token readmit-node", "tenant create", "tenant set", "completion",
+    ),
+    "destroys": (
+        "copy", "submit", "run", "diff", "task apply", "task delete", "task errors", "task erase", "state reset",
+        "sites add", "sites label", "sites revoke", "tenant delete",
+    ),
+}  # fmt: skip
+"""What each command can do to collected data. A command that `destroys` asks first, and takes --yes.
+
+`cluster retention` and `config set` count as changes: a retention rule is itself the order to delete old data.
+"""
+
 SUMMARIES = {name: text for section in OVERVIEW.values() for name, text in section.items()} | {
     "cluster bench": "Measure the speed of a mesh."
 }

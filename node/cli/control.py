@@ -7,6 +7,7 @@ anything.
 import sys
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from time import monotonic
@@ -35,6 +36,7 @@ from node.cli.session import (
     call_mesh,
     parse_duration_flag,
     report_refusals,
+    send_confirmed,
 )
 from node.cli.show import RunOutcome, build_short_task_row, print_tasks
 from node.cli.sites import refuse_waiting
@@ -136,6 +138,7 @@ def cancel_tasks(
 def run_tasks(
     *ids: Ids,
     full_refresh: Flag = False,
+    reload: Flag = False,
     stream: RepeatedOption = (),
     accept_sink: Flag = False,
     accept_new: Flag = False,
@@ -155,7 +158,9 @@ def run_tasks(
 
     Args:
         full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the records in
-            the sinks. This also takes over a sink from an earlier task with the same name.
+            the sinks. This also takes over a sink from an earlier task with the same name. You are asked first if
+            that would drop rows which the source may no longer have.
+        reload: Read all rows again, and update them by key. Rows that the source no longer has stay in the sinks.
         stream: With --full-refresh: refresh only this stream, such as a table. Wildcards are allowed. The other streams
             run as usual.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
@@ -175,6 +180,7 @@ def run_tasks(
         "full_refresh": full_refresh,
         "accept_sink": accept_sink,
         "accept_new": accept_new,
+        "reload": reload,
         "streams": list(stream),
     }
     given = {name: chosen for name, chosen in options.items() if chosen}
@@ -333,13 +339,15 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
     """Apply the action. Of a task with `sinks`, skip those in another state, so a retry affects only failed sinks."""
     if request.action == "run" and request.deadline is not None:
         timeout = request.deadline - monotonic()
-        return await client.start_run(ref, **request.arguments, tenant=request.selection.tenant, timeout=timeout)
+        start = partial(client.start_run, ref, **request.arguments, tenant=request.selection.tenant, timeout=timeout)
+        return await send_confirmed(start, yes=request.selection.yes)
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
     for task in await client.find_tasks(ref, tenant=request.selection.tenant):
         for arguments in _split_arguments(request.arguments):
             try:
-                done[task.id] = await client.control_task(task.id, request.action, arguments, site=request.site)
+                send = partial(client.control_task, task.id, request.action, arguments, site=request.site)
+                done[task.id] = await send_confirmed(send, yes=request.selection.yes)
             except ProblemError as error:
                 refused = error
     if refused is not None and (not done or refused.problem.status != CONFLICT):
@@ -368,12 +376,14 @@ def _control_by_filter(request: ControlRequest) -> int:
         print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))
         more = "more than " if page.next else ""
         ask_confirmation(f"{action} {more}{format_count(len(page.items), 'task')}?")
-    count = call_mesh(
-        endpoint,
-        lambda client: client.control_tasks(
-            action, request.arguments, **filters, all=selection.all, on_warning=print_warning
-        ),
-    )
+
+    async def apply_to_matches(client: AsyncClient) -> int:
+        send = partial(
+            client.control_tasks, action, request.arguments, **filters, all=selection.all, on_warning=print_warning
+        )
+        return await send_confirmed(send, yes=selection.yes)
+
+    count = call_mesh(endpoint, apply_to_matches)
     print(f"{action}: applied to {format_count(count, 'task')}")
     _note_changed_policy(request)
     return OK

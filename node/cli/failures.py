@@ -43,6 +43,8 @@ def build_refusal_error(label: str, problem: Problem) -> CommandError:
 
 def format_problem(problem: Problem) -> str:
     """Format the problem, and each error with its pointer, value, allowed values and remedy."""
+    if problem.losses:
+        return "\n".join(map(sanitize_text, [*problem.detail.split("\n"), "  add --yes to accept this"]))
     detail = _strip_first_error(problem)
     lines = [f"{problem.title}: {detail}" if detail not in ("", problem.title) else problem.title]
     for item in problem.errors:

@@ -1,9 +1,11 @@
 """The commands that delete data: what is too old, and the records of a person."""
 
+from functools import partial
+
 from collect_node.schema.tasks import DeletionReport
 from node.cli.failures import OK, PARTLY, CommandError, UsageError
 from node.cli.output import print_result
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, ask_confirmation, call_mesh
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, send_confirmed
 
 SWEEP_TIMEOUT = 6 * 3600.0
 """Seconds to wait. The nodes read every file of the sinks."""
@@ -64,11 +66,11 @@ def erase_records(
     """
     if not values:
         raise UsageError("name a field and its values, such as: collect task erase email ann@example.com")
-    if not (plan or yes):
-        ask_confirmation(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
     reports = call_mesh(
         endpoint,
-        lambda client: client.erase_records(field, values, task=task, tenant=tenant, plan=plan),
+        lambda client: send_confirmed(
+            partial(client.erase_records, field, values, task=task, tenant=tenant, plan=plan), yes=yes
+        ),
         timeout=SWEEP_TIMEOUT,
     )
     if task and not reports:

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
@@ -42,8 +43,8 @@ from node.cli.session import (
     Ref,
     RepeatedOption,
     Tenant,
-    ask_confirmation,
     call_mesh,
+    send_confirmed,
 )
 from node.cli.sites import MAX_ROWS, print_sites, require_local_runs
 from node.error_summary import summarize_errors
@@ -307,10 +308,9 @@ def _show_site_errors(task: Task, output: Output, endpoint: Endpoint, *, wants_l
 
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, cause: str | None, yes: bool) -> None:
     task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
-    if task.dead_letters and not yes:
-        which = format_count(task.dead_letters, "dead letter") if cause is None else f"dead letters with cause {cause}"
-        ask_confirmation(f"delete the {which} of {ref}? Their records will never be delivered.")
-    after = call_mesh(endpoint, lambda client: client.discard_dead_letters(task.id, cause=cause))
+    after = call_mesh(
+        endpoint, lambda client: send_confirmed(partial(client.discard_dead_letters, task.id, cause=cause), yes=yes)
+    )
     print(f"dead letters discarded: {task.dead_letters - after.dead_letters:,}")
 
 

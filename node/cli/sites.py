@@ -3,12 +3,12 @@
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
-from collect_node.plurals import format_count
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.schema.tasks import Task
 from collect_node.site_status import (
@@ -41,6 +41,7 @@ from node.cli.session import (
     call_mesh,
     complete_site_name,
     complete_task_name,
+    send_confirmed,
 )
 from node.spec.units import format_duration
 
@@ -61,6 +62,7 @@ def add_site(
     expires: str | None = None,
     address: RepeatedOption = (),
     replace: Flag = False,
+    yes: Yes = False,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
@@ -80,7 +82,9 @@ def add_site(
     """
     options: dict[str, Any] = {"tenant": tenant, "expires": expires, "urls": address, "replace": replace}
     labels = _parse_labels(label) or None
-    invitation = call_mesh(endpoint, lambda client: client.add_site(name, labels=labels, **options))
+    invitation = call_mesh(
+        endpoint, lambda client: send_confirmed(partial(client.add_site, name, labels=labels, **options), yes=yes)
+    )
     if output != "table":
         row = {key: getattr(invitation, key) for key in ("token", "expires_at", "command")}
         print_result(invitation, [{"site": invitation.site.name, **row}], output)
@@ -169,7 +173,8 @@ def label_site(
 ) -> None:
     """Set or remove labels of a site. It then starts and stops tasks accordingly.
 
-    On a terminal, you are asked first if the site would lose a task. For example:
+    On a terminal, you are asked first if the site would lose a task. If it then has a backlog or is out of reach, a
+    script needs --yes. For example:
 
         collect sites label hamburg size=large --remove country
 
@@ -193,7 +198,7 @@ def label_site(
 
     if lost := call_mesh(endpoint, list_lost_tasks):
         confirm_unassignment(lost, [name], yes=yes)
-    site = call_mesh(endpoint, lambda client: client.relabel_site(name, changes))
+    site = call_mesh(endpoint, lambda client: send_confirmed(partial(client.relabel_site, name, changes), yes=yes))
     if output == "table":
         print(sanitize_text(f"{site.name}: {_format_labels(site) or 'no labels'}; {_describe_assignments(site)}"))
     else:
@@ -210,11 +215,9 @@ def revoke_site(
 
         collect sites revoke hamburg
     """
-    if not yes and sys.stdin.isatty():  # a script that locks out a stolen site must not fail for want of --yes
-        backlog = call_mesh(endpoint, lambda client: client.get_site(name)).backlog_records
-        left = f", which has not yet delivered {format_count(backlog, 'record')}" if backlog else ""
-        ask_confirmation(f"revoke {name}{left}?")
-    site = call_mesh(endpoint, lambda client: client.revoke_site(name))
+    if not yes and sys.stdin.isatty():
+        ask_confirmation(f"revoke {name}?")
+    site = call_mesh(endpoint, lambda client: send_confirmed(partial(client.revoke_site, name), yes=yes))
     if output == "table":
         print(f"{site.name} is revoked; the rows that it has delivered stay")
     else:
@@ -276,10 +279,10 @@ async def fetch_site_summaries(client: AsyncClient, tasks: Iterable[Task]) -> No
 
 
 def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: bool) -> None:
-    """Warn that sites are about to lose tasks. On a terminal, ask too: a typo in a label cannot be undone."""
+    """Warn that sites are about to lose tasks, and ask on a terminal. The node itself asks about their backlog."""
     print_warning(
         f"{format_names(sites)} will no longer run {format_names(tasks)}; "
-        "a site then deletes the undelivered records and the replication slot of such a task"
+        "a site then drops the replication slot of such a task, unless it has undelivered records"
     )
     if not yes and sys.stdin.isatty():
         ask_confirmation("continue?")

@@ -3,6 +3,7 @@
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,17 @@ from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.failures import CommandError, UsageError
 from node.cli.output import print_result
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, Yes, ask_confirmation, call_mesh, parse_value
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Ref,
+    Tenant,
+    Yes,
+    ask_confirmation,
+    call_mesh,
+    parse_value,
+    send_confirmed,
+)
 from node.cli.sites import require_local_runs
 
 
@@ -67,9 +78,7 @@ def reset_state(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoin
         collect state reset orders
     """
     before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
-    if not yes:
-        ask_confirmation(f"let the next run of {ref} start over, and replace everything it has collected?")
-    _change_state(endpoint, before, lambda client: client.reset_state(before.task))
+    _change_state(endpoint, before, lambda client: send_confirmed(partial(client.reset_state, before.task), yes=yes))
     print(f"{ref}: the next run starts over; `collect run {ref}` starts it now")
 
 

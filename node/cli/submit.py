@@ -12,7 +12,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from collect_node.plurals import format_count
-from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan
+from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.change import expand_sinks, print_task_warnings, send_each_spec
 from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
 from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
@@ -26,6 +26,7 @@ from node.cli.session import (
     call_mesh,
     combine_exit_codes,
     report_refusals,
+    send_confirmed,
 )
 from node.cli.show import print_tasks
 from node.cli.sites import fetch_site_summaries, refuse_waiting
@@ -90,7 +91,7 @@ def submit_tasks(
             ask_confirmation(
                 f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
             )
-        return _submit_bulk_file(bulk, durability, output, endpoint, force=force)
+        return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
     specs = read_spec_files(files, "submit")
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
@@ -99,9 +100,11 @@ def submit_tasks(
     if force and not yes and (names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs))):
         listed = sanitize_text(", ".join(names))
         ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
-    submitted, refused = call_mesh(
-        endpoint, lambda client: send_each_spec(specs, partial(client.submit, durability=durability, force=force))
-    )
+
+    async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
+        return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)
+
+    submitted, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(submit_spec, client)))
     tasks = list(chain.from_iterable(submitted))
     if any("sites" in task.spec for task in tasks):
         call_mesh(endpoint, lambda client: fetch_site_summaries(client, tasks))
@@ -131,13 +134,15 @@ async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str
     return names
 
 
-def _submit_bulk_file(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
+def _submit_bulk_file(
+    path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool, yes: bool
+) -> int:
     """Submit the lines in large requests. Refused lines are reported with their number."""
 
     async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
         total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
         for first, lines in _read_line_chunks(path):
-            answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force)
+            answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force, yes=yes)
             for line in answer.rejected:
                 line.line += first
             total.accepted += answer.accepted

@@ -301,9 +301,13 @@ def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:
 def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
     """Return the plugins that plan one of several streams."""
     state = plugins.job.stream_states.get(stream.name)
-    continues = state is not None and state.plan.generation == stream.generation
-    job = replace(narrow_job(plugins.job, stream, state), notes=state.source_state if state and continues else {})
-    return plugins.derive_plugins(job)
+    notes = state.source_state if state and _continues_stream(stream, state) else {}
+    return plugins.derive_plugins(replace(narrow_job(plugins.job, stream, state), notes=notes))
+
+
+def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
+    """Check whether a stream is read from where its last run ended, and not from its beginning."""
+    return state.plan.generation == stream.generation and state.plan.reload >= stream.reload
 
 
 async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
@@ -351,12 +355,13 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     reset = max((at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name)), default=0)
     identity = streams.hash_stream_rules(spec, name, plugins.registry)
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
+    stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = _choose_generation(plugins, replace(stream, serial=source.resumes_last_run), state)
     narrowed = streams.narrow_spec(spec, stream, plugins.registry)
     warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
     if stream.mode != "incremental":
         return replace(stream, warnings=warnings)
-    cursor = state.cursor if state and state.plan.generation == stream.generation else None
+    cursor = state.cursor if state and _continues_stream(stream, state) else None
     if narrowed.incremental is None:
         return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
     if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):

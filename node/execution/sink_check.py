@@ -28,6 +28,10 @@ from state.facts import FIRST_RUN, Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
 """How long after a submit the same request, sent to the same mesh again, still means the same task."""
+_OTHER_TASK = "it was written by another task with the same name"
+_LATER_VERSION = "it was written by a later version of this task"
+_TAKE_OVER = "take it over and replace its records"
+_DELETE_OLDER = "accept the gap and delete its older records"
 
 
 class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,10 +108,20 @@ def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if replaces and past.last_run and job.mode != "full":
         if sink.replayable:
             return msgspec.structs.replace(conflict, acceptance="")
-        conflict = msgspec.structs.replace(conflict, acceptance="accept the gap and delete its older records")
+        conflict = msgspec.structs.replace(conflict, acceptance=_DELETE_OLDER)
     elif conflict.acceptance and (replaces or job.mode == "full"):
-        conflict = msgspec.structs.replace(conflict, acceptance="take it over and replace its records")
+        conflict = msgspec.structs.replace(conflict, acceptance=_TAKE_OVER)
     return None if past.accept_sink and conflict.acceptance else conflict
+
+
+def reports_other_writer(error: str) -> bool:
+    """Check whether the error of a run or a stream says that the sink has records which this task does not know."""
+    return _OTHER_TASK in error or _LATER_VERSION in error
+
+
+def is_replaced_on_accept(error: str) -> bool:
+    """Check whether the error of a run or a stream offers --accept-sink at the price of the sink's records."""
+    return _TAKE_OVER in error or _DELETE_OLDER in error
 
 
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
@@ -120,13 +134,13 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if foreign:
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
-            f"it was written by another task with the same name{submitted}: `collect copy`, a task of another mesh, "
+            f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
             "or one that was deleted. If that task is still in use, choose another destination"
         )
         return ConflictReason("sink-foreign", reason, "" if superseded else "keep its records and add to them")
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
-        return ConflictReason("sink-ahead", f"it was written by a later version of this task; {went_back}")
+        return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}")
     if job.mode == "full":
         return None
     if unknown and not sink.deduplicates:

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from collect_node.plugin import InvalidOption, Permanent, Sink, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
-from node.spec.connections import bind_table, extract_options, list_sample_connections
+from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
 from plugins.option_decoding import OptionErrors, decode_options
-from plugins.registry import PluginRegistry
+from plugins.registry import PluginRegistry, Registry
 from state.facts import SinkSettings, StreamPlan
 
 PLACEHOLDER = "{stream}"
@@ -67,6 +67,22 @@ def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> st
     transforms = [drop_operational_options(find(table["plugin"]), table) for table in rule.transform]
     settings = msgspec.json.encode(replace(rule, skip=None, transform=transforms), order="sorted")
     return "" if settings == b"{}" else hashlib.blake2b(settings, digest_size=8).hexdigest()
+
+
+def list_changed_rules(before: TaskSpec, after: TaskSpec, registry: PluginRegistry) -> list[str]:
+    """List the names and patterns in `[streams]` whose streams start over when a task gets the spec `after`."""
+    names = sorted({*before.streams, *after.streams})
+    return [
+        name for name in names if hash_stream_rules(before, name, registry) != hash_stream_rules(after, name, registry)
+    ]
+
+
+def extract_sink_identities(spec: TaskSpec, registry: Registry) -> list[PluginTable]:
+    """Return the options that decide where and how each sink stores the records."""
+    return [
+        drop_operational_options(registry.find_plugin("sink", table["plugin"]), extract_identity(table))
+        for table in spec.sink
+    ]
 
 
 def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:

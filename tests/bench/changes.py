@@ -140,7 +140,7 @@ async def measure_all(url: str, folder: Path, flags: argparse.Namespace) -> bool
         speed = await measure_backlog(url, client, source, mirror, flags.transactions)
         p99 = await measure_latency(url, source, mirror, flags.seconds)
         small, large = [await measure_memory(mesh.nodes[0].pid, source, mirror, flags.rows // n) for n in (5, 1)]
-        await client.delete_task("follow")
+        await client.delete_task("follow", yes=True)
         diff = await measure_diff(url, client, source, flags.rows // 2)
     await asyncio.gather(*(connection.close() for connection in (admin, source, mirror)))
     print(f"speed against the subscription {speed:.2f}; p99 {p99:.2f} s; growth of memory {large / small:.2f}")

@@ -85,7 +85,7 @@ async def measure_copy(mesh: SiteMesh, db: Any, link: SlowRelay, *, through: Sit
         await wait_until(is_published, "the copy", 600, 0.05)
         costs.append(Cost(time.perf_counter() - began, measure_cpu(*nodes) - cpu, link.bytes - sent))
         assert await db.fetchrow(CHECKSUM.format(name)) == await db.fetchrow(CHECKSUM.format("orders"))
-        await mesh.client.delete_task(name)
+        await mesh.client.delete_task(name, yes=True)
     return Cost(*map(min, zip(*costs, strict=True)))
 
 

@@ -109,5 +109,5 @@ def test_the_list_of_plugins_explains_an_old_entry_point_group() -> None:
 async def test_the_client_does_not_split_a_string_into_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AsyncClient, "request", request := AsyncMock())
     async with AsyncClient("http://127.0.0.1:1") as client:
-        await client.erase_records("id", "12")
+        await client.erase_records("id", "12", yes=True)
     assert request.call_args.kwargs["json"]["values"] == ["12"]

@@ -22,6 +22,8 @@ from tests.servers import find_program, run_postgresql
 SKIPPED_PREFIXES = ("python3 -m venv", "pip install", "sudo ")
 """Lines that install something. `make install-test` runs those that install collect-node."""
 BLOCK_END_MARKER = "--- end of a block ---"
+RECURRING_JOB = re.compile(r"^collect (?:copy|run|submit|task apply) (?:.*\\\n)*.*", re.MULTILINE)
+"""The commands that cron would repeat. They may continue on further lines."""
 PRELUDE = """trap 'echo "exit code $?"' ERR"""
 EPILOGUE = "kill $(jobs -pr) 2> /dev/null; wait"
 
@@ -30,7 +32,7 @@ EPILOGUE = "kill $(jobs -pr) 2> /dev/null; wait"
 @pytest.mark.slow
 @pytest.mark.parametrize("pages", TUTORIALS, ids=lambda pages: pages[0])
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
-    """In one terminal, in a folder that has the examples."""
+    """In one shell without a terminal, in a folder that has the examples. At the end, each job is run again."""
     find_program("curl")
     ports = {shown: reserve_ports(6) for shown in (8700, 8710, 8720)}  # for each node; the sample API has 8705
     local = {rf"\b{shown + offset}\b": str(port + offset) for shown, port in ports.items() for offset in range(6)}
@@ -40,7 +42,7 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     for file in (tmp_path / "examples").glob("*.toml"):
         file.write_text(_replace_patterns(file.read_text(), local))
     steps = [step for page in pages for step in read_examples(ROOT / page)]
-    script = "\n".join([PRELUDE, *(_block_to_script(*step) for step in steps), EPILOGUE])
+    script = "\n".join([PRELUDE, *(_block_to_script(*step) for step in steps), *_list_jobs(steps), EPILOGUE])
     if "sqlite3 " in script:
         find_program("sqlite3")
     with ExitStack() as stack:
@@ -63,6 +65,14 @@ def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
             assert _count_lines(shown) <= _count_lines(output), commands + output
             codes = set(re.findall(r"exit code (\d+)", output))
             assert codes == {"3" if "partial" in shown else "0"}, commands + output
+    assert "--yes" not in next(outputs), "a job that is run again asks for a confirmation"
+
+
+def _list_jobs(steps: list[tuple[str, str]]) -> list[str]:
+    """The jobs of the pages, each once, without those that keep running in the background. None may have --yes."""
+    jobs = [job for kind, text in steps if kind == "sh" for job in RECURRING_JOB.findall(text)]
+    assert not [job for job in jobs if "--yes" in job]
+    return [job for job in dict.fromkeys(jobs) if not job.endswith("&")]
 
 
 @contextmanager

@@ -103,10 +103,12 @@ async def test_each_table_gets_a_folder(task: Replication, suffix: str) -> None:
     shutil.rmtree(folder / "visits")
     with pytest.raises(RunFailed, match="table visits: its folder is gone"):
         await task.run_task()
-    await task.client.wait(await task.client.control_task("follow", "run", {"accept_sink": True}), timeout=120)
+    await task.client.wait(
+        await task.client.control_task("follow", "run", {"accept_sink": True}, yes=True), timeout=120
+    )
     await task.run_task("INSERT INTO visits VALUES (1, 1)")
     before = {file: file.read_bytes() for file in folder.glob(f"*/*~start.{suffix}")}
-    await task.client.run("follow", full_refresh=True, timeout=120)
+    await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
     assert {file: file.read_bytes() for file in before} == before
     assert list_differences(task, read_files(folder, suffix)) == []
 
@@ -125,9 +127,9 @@ async def test_a_history_continues_with_new_types_and_is_only_discarded_by_hand(
     assert read_history()[-1] == ("read", "x")
     shutil.rmtree(folder / "_collect_changes")
     with pytest.raises(RunFailed, match="move that folder away"):
-        await task.client.run("follow", full_refresh=True, timeout=120)
+        await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
     shutil.rmtree(folder)
-    await task.client.run("follow", full_refresh=True, timeout=120)
+    await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
     assert read_history() == [("reload", None), ("read", "x")]
 
 
@@ -151,7 +153,7 @@ async def test_a_history_is_replayed_erased_and_exported(task: Replication) -> N
         await task.run_task("INSERT INTO a VALUES (1, '2024-01-01'), (2, 'never'), (3, '2024-01-02')")
     await client.wait(await client.control_task("follow", "retry", {"dead_letters": True}), check=False, timeout=120)
     await task.run_task("INSERT INTO a VALUES (4, '2024-02-01')")
-    await client.request("POST", "/v1/erasures", object, json={"field": "id", "values": ["3"]})
+    await client.request("POST", "/v1/erasures?yes=true", object, json={"field": "id", "values": ["3"]})
     await client.export_records("follow", exported := task.mesh.root / "a.jsonl", stream="a")
     assert [json.loads(line)["id"] for line in exported.read_text().splitlines()] == [1, 4]
 

@@ -148,8 +148,8 @@ async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replic
     with pytest.raises(ProblemError, match="reserved"):
         await task.client.submit(spec | {"name": companion.name, "sink": {"plugin": "discard"}})
     await task.client.create_tenant("other", {})
-    assert not await task.client.erase_records("id", ["bob"], tenant="other")
-    assert sum(report.runs for report in await task.client.erase_records("id", ["bob"], task="t")) == 2
+    assert not await task.client.erase_records("id", ["bob"], tenant="other", yes=True)
+    assert sum(report.runs for report in await task.client.erase_records("id", ["bob"], task="t", yes=True)) == 2
     with pytest.raises(ProblemError, match="not been compared"):
         await task.client.get_diff("t")
     assert (await task.client.diff("t")).state == "different"

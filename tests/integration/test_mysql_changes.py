@@ -285,5 +285,5 @@ async def test_a_restart_and_a_failover_continue_but_a_new_log_stops(
                 assert "loaded again" not in await task.run_task(script)
             with pytest.raises(RunFailed, match=r"changes may be lost.*--full-refresh"):
                 await task.run_task(f"DELETE FROM t; RESET {'BINARY LOGS AND GTIDS' if is_mysql else 'MASTER'}")
-            await task.client.run("follow", full_refresh=True, timeout=120)
+            await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
             assert task.list_differences() == {}

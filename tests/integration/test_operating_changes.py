@@ -53,15 +53,15 @@ async def test_an_endless_task_is_reloaded_changed_and_cancelled(task: Replicati
     await wait_for_task(task, lambda current: current.changes and current.changes.streaming == 2)
     task.sink.run("UPDATE a SET v = 0", "UPDATE b SET v = 0")
     with pytest.raises(ProblemError, match="its tables are a, b"):
-        await client.start_run("follow", full_refresh=True, streams="c")
-    await client.start_run("follow", full_refresh=True, streams="a")
+        await client.start_run("follow", full_refresh=True, streams="c", yes=True)
+    await client.start_run("follow", full_refresh=True, streams="a", yes=True)
     await task.change_source("INSERT INTO a VALUES (2, 2); INSERT INTO b VALUES (2, 2)")
     await wait_for_differences(task, ["b"])
     assert sorted(row["v"] for row in task.sink.fetch_rows("SELECT v FROM b")) == [0, 2]
 
-    await client.start_run("follow", full_refresh=True)
+    await client.start_run("follow", full_refresh=True, yes=True)
     await wait_for_differences(task, [])
-    changed = await client.replace_task("follow", task.build_spec(FOREVER, streams={"a": {"skip": True}}))
+    changed = await client.replace_task("follow", task.build_spec(FOREVER, streams={"a": {"skip": True}}), yes=True)
     assert not any("slot" in text for text in changed.warnings)
     await wait_for_task(task, lambda current: current.changes and current.changes.streaming == 1)
     await task.change_source("INSERT INTO a VALUES (3, 3); INSERT INTO b VALUES (3, 3)")
@@ -72,7 +72,7 @@ async def test_an_endless_task_is_reloaded_changed_and_cancelled(task: Replicati
     assert cancelled.changes
     assert (cancelled.changes.slot, list_remains(task)) == (None, [])
     await task.change_source("DELETE FROM b WHERE id = 1")
-    await client.start_run("follow", full_refresh=True)
+    await client.start_run("follow", full_refresh=True, yes=True)
     await wait_for_differences(task, ["a"])
     warnings: list[str] = []
     assert await client.control_tasks("delete", all=True, on_warning=warnings.append) == 1
@@ -82,7 +82,7 @@ async def test_an_endless_task_is_reloaded_changed_and_cancelled(task: Replicati
 async def test_a_slot_that_stays_comes_with_the_statements_that_drop_it(task: Replication) -> None:
     await task.run_task(TABLES)
     other = task.build_spec({"url": "postgresql://nobody@127.0.0.1:1/other"})
-    [moved] = [text for text in (await task.client.replace_task("follow", other)).warnings if "slot" in text]
+    [moved] = [text for text in (await task.client.replace_task("follow", other, yes=True)).warnings if "slot" in text]
     [failed] = (await task.client.delete_task("follow")).warnings
     assert "was not dropped" in failed
     [statements] = {re.findall(r"`(SELECT .*?)`", text)[0] for text in (moved, failed)}
@@ -158,6 +158,6 @@ async def test_dead_letters_are_not_replayed_into_a_mirror(task: Replication) ->
         await task.client.control_task("follow", "retry", {"dead_letters": True})
     await task.change_source("UPDATE a SET v = 9")
     await task.client.wait(
-        await task.client.start_run("follow", full_refresh=True, streams="a"), timeout=120, check=False
+        await task.client.start_run("follow", full_refresh=True, streams="a", yes=True), timeout=120, check=False
     )
     assert task.list_differences() == []

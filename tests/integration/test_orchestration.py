@@ -165,7 +165,7 @@ async def test_a_name_with_sinks_stands_for_all_of_them(node: RunningNode, clien
     await wait_for_runs(client, "fan-in", 1)
     assert len((node.root / "fan.began").read_text().split()) == 1
     with pytest.raises(ProblemError, match=r"fan\.x -> fan-in -> fan\.x"):
-        await client.replace_task("fan.x", make_task(node.root, "fan.x", after=["fan-in"]))
+        await client.replace_task("fan.x", make_task(node.root, "fan.x", after=["fan-in"]), yes=True)
 
 
 async def test_a_cycle_is_refused_with_its_path(node: RunningNode, client: AsyncClient) -> None:
@@ -241,7 +241,7 @@ async def test_a_retry_of_a_replay_runs_only_the_corrected_steps(node: RunningNo
     await client.control_task("replayed", "retry", {"letters": [{"id": letter.id, "record": {"id": 2}}]})
     assert (await wait_for_runs(client, "replayed", 2))[1].state == "failed"
     assert not (await client.list_dead_letters("replayed")).items
-    await client.replace_task("replayed", {**spec, "steps": [make_shell_step("true")]})
+    await client.replace_task("replayed", {**spec, "steps": [make_shell_step("true")]}, yes=True)
     await client.control_task("replayed", "retry")
     assert (await wait_for_runs(client, "replayed", 3))[2].state == "succeeded"
     assert sorted(row["id"] for row in read_published_jsonl(node.root / "out/replayed")) == [1, 2]

@@ -112,7 +112,7 @@ async def test_tables_arrive_and_can_be_compared_repaired_and_erased(
     await client.diff("shop", repair=True)
     assert read_rows(copy, "orders") == read_rows(source, "orders")
 
-    await client.erase_records("id", ["9"], task="shop")
+    await client.erase_records("id", ["9"], task="shop", yes=True)
     assert query(copy, "SELECT count(*) FROM orders WHERE id = 9") == [(0,)]
 
 

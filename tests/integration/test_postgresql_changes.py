@@ -387,7 +387,7 @@ async def test_lost_changes_stop_the_task_until_a_refresh(task: Replication, har
     await task.change_source("DELETE FROM t WHERE id = 1")
     with pytest.raises(RunFailed, match=f"{message}.*--full-refresh"):
         await task.run_task(f"{harm} FROM pg_replication_slots WHERE database = current_database()")
-    await task.client.run("follow", full_refresh=True, timeout=120)
+    await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
     assert task.list_differences() == []
 
 
@@ -535,7 +535,7 @@ async def test_a_server_that_was_restored_from_its_files_is_noticed(postgresql: 
             for _ in range(2):
                 with pytest.raises(RunFailed, match=r"the log differs.*--full-refresh"):
                     await task.run_task()
-            await task.client.run("follow", full_refresh=True, timeout=120)
+            await task.client.run("follow", full_refresh=True, timeout=120, yes=True)
             assert task.list_differences() == []
 
 

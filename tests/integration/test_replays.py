@@ -65,7 +65,7 @@ async def test_a_replay_does_not_replace_the_records_of_a_changed_task(mesh: Mes
     async with node.open_client() as client:
         (letter,) = (await client.list_dead_letters("l")).items
         edited = [{"id": letter.id, "record": {"id": 3}}]
-        await client.replace_task("l", changed)
+        await client.replace_task("l", changed, yes=True)
         with pytest.raises(ProblemError, match="starts over"):
             await client.control_task("l", "retry", {"letters": edited})
         await wait_for_end(node, (await client.control_task("l", "run", {})).id)
@@ -78,10 +78,12 @@ async def test_a_waiting_replay_fails_if_its_task_starts_over(mesh: Mesh) -> Non
     node, scheduled = mesh.nodes[0], {**SPEC, "schedule": "0 0 1 1 *"}
     async with node.open_client() as client:
         (letter,) = (await client.list_dead_letters("l")).items
-        await client.replace_task("l", scheduled)
+        await client.replace_task("l", scheduled, yes=True)
         await client.control_task("l", "pause", {})
         await client.control_task("l", "retry", {"letters": [{"id": letter.id, "record": {"id": 3}}]})
-        await client.replace_task("l", {**SPEC, "transform": [{"plugin": "fields", "types": {"id": "int32"}}]})
+        await client.replace_task(
+            "l", {**SPEC, "transform": [{"plugin": "fields", "types": {"id": "int32"}}]}, yes=True
+        )
         task = await wait_for_end(node, (await client.control_task("l", "resume", {})).id)
     assert (task.state, "starts over" in (task.reason or "")) == ("failed", True)
     assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [1, 2]

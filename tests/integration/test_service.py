@@ -102,7 +102,7 @@ async def test_a_custom_service_adds_routes_checks_and_shared_records(other: Nod
         assert refused.value.problem.status == 403
         assert (await client.submit_task({**task, "name": "note"})).name == "note"
         with pytest.raises(ProblemError, match="no task may be called notes"):
-            await client.replace_task("note", {**task, "name": "notes"})
+            await client.replace_task("note", {**task, "name": "notes"}, yes=True)
         async with asyncio.timeout(60):
             while "notes are an example with 2 authors" not in "\n".join((await client.get_cluster()).warnings):
                 await asyncio.sleep(0.05)

@@ -98,7 +98,7 @@ class CopyTask:
         assert await asyncio.to_thread(collect, [*words, "--url", self.node.url]) == OK
 
     async def run(self, *flags: str) -> Task:
-        await self.run_cli("run", self.name, *flags)
+        await self.run_cli("run", self.name, *flags, *(["--yes"] if flags else []))
         return await self.wait()
 
     async def export_history(self) -> TaskHistory:

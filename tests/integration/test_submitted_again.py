@@ -47,7 +47,7 @@ async def test_an_incremental_task_collects_all_again_if_it_is_forced_to(tmp_pat
         rows.write_text('{"id": 1, "v": 1}\n')
         await wait_for_end(node, (await submit_task(node, spec)).id)
         rows.write_text('{"id": 1, "v": 2}\n')
-        await wait_for_end(node, (await client.submit_task(spec, force=True)).id)
+        await wait_for_end(node, (await client.submit_task(spec, force=True, yes=True)).id)
         assert read_published_jsonl(mesh.root / "out") == [{"id": 1, "v": 2}]
         rows.write_text('{"id": 1, "v": 3}\n{"id": 2, "v": 3}\n')
         await wait_for_end(node, (await submit_task(node, spec)).id)
@@ -63,14 +63,16 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
     async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         (mesh.root / "rows.jsonl").write_text('{"id": 1}\n')
         await submit_task(mesh.nodes[0], spec)
-        slight = await client.replace_task("put", {**spec, "priority": 7})
+        slight = await client.replace_task("put", {**spec, "priority": 7}, yes=True)
         assert slight.warnings == []
         other = {**spec, "source": {**spec["source"], "stream": "label"}}
-        (warning,) = (await client.replace_task("put", other)).warnings
+        (warning,) = (await client.replace_task("put", other, yes=True)).warnings
         assert "replaces everything collected" in warning
         source = {"plugin": "http", "url": "http://127.0.0.1:9/"}
-        await client.replace_task("put", {**spec, "source": source})
-        assert (await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}})).warnings == []
+        await client.replace_task("put", {**spec, "source": source}, yes=True)
+        assert (
+            await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}}, yes=True)
+        ).warnings == []
 
 
 async def test_changing_the_range_field_resets_the_coverage(tmp_path: Path) -> None:
@@ -86,7 +88,7 @@ async def test_changing_the_range_field_resets_the_coverage(tmp_path: Path) -> N
         (mesh.root / "rows.jsonl").write_text('{"id": 1, "day": 20}\n{"id": 20, "day": 1}\n')
         await wait_for_end(node, (await submit_task(node, spec)).id)
         other = {**spec, "range": {"field": "day", "from": 0, "to": 10}}
-        (warning,) = (await client.replace_task("r", other)).warnings
+        (warning,) = (await client.replace_task("r", other, yes=True)).warnings
         assert "replaces everything collected" in warning
         await wait_for_end(node, (await submit_task(node, other)).id)
         assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [20]
@@ -109,8 +111,8 @@ async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
         await wait_for_end(mesh.nodes[0], first.id)
         (plan,) = await client.plan_task(old)
         assert (plan.changes, plan.warnings) == ({}, first.warnings)
-        assert (await client.replace_task("spelled", old)).warnings == first.warnings
-        for task in (await client.replace_task("spelled", new), await client.submit_task(new)):
+        assert (await client.replace_task("spelled", old, yes=True)).warnings == first.warnings
+        for task in (await client.replace_task("spelled", new, yes=True), await client.submit_task(new)):
             assert (task.id, task.spec, task.warnings) == (first.id, first.spec, [])
         last = await wait_for_end(mesh.nodes[0], first.id)
         assert last.run is not None

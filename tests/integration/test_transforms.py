@@ -97,7 +97,7 @@ async def test_new_fields_are_frozen_discarded_or_evolved_by_policy(tmp_path: Pa
                 with rows.open("a") as file:
                     file.write(row)
                 spec["transform"][0]["new_fields"] = policy
-                changed = await client.replace_task(task.id, spec)
+                changed = await client.replace_task(task.id, spec, yes=True)
                 assert changed.warnings == []
                 await client.control_task(task.id, action)
                 return await wait_for_end(node, task.id)

@@ -220,4 +220,4 @@ async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode
             assert not re.search("hostile|Drain|NaN|undefined", await tab.read_text()), view
         await tab.wait_for_text("leads")
         assert tab.complaints == []
-        await client.delete_task(task.id)
+        await client.delete_task(task.id, yes=True)

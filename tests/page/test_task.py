@@ -163,6 +163,8 @@ async def test_one_stream_is_reloaded(shop: Shop) -> None:
     await shop.tab.visit("#/tasks/shop/streams")
     await shop.press("Reload", 'tr[data-key="customers"]')
     await shop.press("Reload customers", "dialog")
+    await shop.tab.page.locator("dialog").get_by_text("would start over and replace its copy").wait_for()
+    await shop.press("Continue", "dialog")
     await shop.wait_until_equal("SELECT * FROM customers ORDER BY id")
     await shop.wait_until_idle("shop")
     assert shop.copy.fetch_rows("SELECT title FROM products WHERE id = 1") == [{"title": "Untouched"}]
@@ -273,7 +275,7 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(
     assert await asyncio.to_thread(run_command, ["task", "errors", "payments", "--causes", "--url", shop.url]) == 0
     assert by_column["method"].cause in capsys.readouterr().out
     with pytest.raises(ProblemError, match="no dead letter"):
-        await shop.client.discard_dead_letters("payments", ids=[])
+        await shop.client.discard_dead_letters("payments", ids=[], yes=True)
     method, amount = (f'[data-key="{by_column[column].cause}"]' for column in ("method", "amount"))
     await shop.inspect("task-dead-letters", "Show all 7", "#/tasks/payments/dead-letters")
     async with shop.tab.page.expect_download() as download:
@@ -289,7 +291,7 @@ async def test_dead_letters_are_corrected_replayed_and_discarded(
     await shop.press("Replay the corrected record", "dialog")
     await shop.tab.wait_for_text("8 dead letters")
     await shop.press("Discard", amount)
-    await shop.press("Discard 1 dead letter", "dialog")
+    await shop.press("Continue", "dialog")
     await shop.tab.wait_for_text("7 dead letters")
     await shop.press("Correct all", method)
     await shop.tab.page.get_by_role("textbox", name="method").fill("unknown")
@@ -329,7 +331,7 @@ async def test_a_change_stream_shows_its_tables_and_keeps_its_history(shop: Shop
     edited = {**spec, "transform": [{"plugin": "fields", "drop": ["updated_at"]}]}
     effects = " ".join((await shop.client.plan_edit("events", edited)).effects)
     (plan,) = await shop.client.plan_task(edited)
-    applied = await shop.client.replace_task("events", edited)
+    applied = await shop.client.replace_task("events", edited, yes=True)
     for text in (effects, " ".join(plan.warnings), " ".join(applied.warnings)):
         assert "a history is never replaced" in text
         assert "replaces everything" not in text

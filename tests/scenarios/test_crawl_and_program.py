@@ -95,8 +95,8 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
         refused.add("/2")
         assert await crawl_again() == await crawl_again() == ("failed", 3)
         async with node.open_client() as client:
-            await client.replace_task("crawl", {**spec, "source": {**source, "links": True}})
+            await client.replace_task("crawl", {**spec, "source": {**source, "links": True}}, yes=True)
         assert await crawl_again() == ("failed", 3)
         async with node.open_client() as client:
-            await client.request("DELETE", "/v1/tasks/crawl/state", dict)
+            await client.request("DELETE", "/v1/tasks/crawl/state?yes=true", dict)
         assert await crawl_again() == ("partial", 2)

@@ -108,6 +108,6 @@ async def test_streams_are_incremental_and_survive_a_new_layout(tmp_path: Path) 
         assert query_rows(mesh, counts) == [(11, 11, 11)]
         del shop.products[5]
         async with node.open_client() as client:
-            await client.request("DELETE", "/v1/tasks/t/state", dict)
+            await client.request("DELETE", "/v1/tasks/t/state?yes=true", dict)
         assert (await run_again(node, "t")).state == "succeeded"
         assert query_rows(mesh, counts) == [(0, 10, 10)]

@@ -76,7 +76,9 @@ async def test_site_joins_without_a_link_and_follows_the_main_mesh(tmp_path: Pat
         await wait_for_runs(site, "sales", 2)
 
         edited = build_task("sales", mode="incremental", incremental={"field": "id"}, schedule="every 1s")
-        await client.replace_task("sales", edited | {"transform": [{"plugin": "fields", "set": {"card": "x"}}]})
+        await client.replace_task(
+            "sales", edited | {"transform": [{"plugin": "fields", "set": {"card": "x"}}]}, yes=True
+        )
         await wait_for_copy(mesh, site, "sales", "id, 'x'")
 
         site.cut_link()
@@ -100,7 +102,7 @@ async def test_site_joins_without_a_link_and_follows_the_main_mesh(tmp_path: Pat
             async def has_no_task() -> bool:
                 return not [at async for at in owner.iter_tasks()]
 
-            await client.delete_task("sales")
+            await client.delete_task("sales", yes=True)
             await wait_until(has_no_task, "the site removes the task")
 
 
@@ -134,7 +136,7 @@ async def test_reports_have_no_values_and_a_refused_site_stops(tmp_path: Path) -
         await other.wait_for_log("was already used")
         await other.kill()
 
-        await client.revoke_site("paris")
+        await client.revoke_site("paris", yes=True)
         async with site.open_client() as owner:
 
             async def has_stopped() -> bool:
@@ -193,7 +195,7 @@ async def test_postgresql_is_read_only_and_its_slot_is_watched(tmp_path: Path, p
             return not till.fetch_rows(slots)
 
         await wait_until(is_equal, "the copy equals the source", every=0.5)
-        await client.delete_task("sales")
+        await client.delete_task("sales", yes=True)
         await wait_until(has_no_slot, "the replication slot is dropped", every=0.5)
 
 
@@ -223,7 +225,7 @@ async def test_schemas_files_and_programs_take_commands(tmp_path: Path) -> None:
         await mesh.wait_for_report("oslo", "late", lambda seen: seen.delivered_records)
         for table in ("sales", "returns"):
             run_sql(site.root / "till.db", f"UPDATE {table} SET card = 'new'")
-        await client.control_task("all", "run", {"full_refresh": True, "streams": ["returns"]})
+        await client.control_task("all", "run", {"full_refresh": True, "streams": ["returns"]}, yes=True)
 
         async def is_refreshed() -> bool:
             return run_sql(copy, "SELECT card FROM returns") == [("new",), ("new",)]

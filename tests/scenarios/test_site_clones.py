@@ -95,7 +95,9 @@ class Shop:
         async def is_equal() -> bool:
             for task in (await self.mesh.client.get_site(self.name)).tasks:
                 if task.state == "failed" and "changes may be lost" in (task.error or ""):
-                    await self.mesh.client.control_task(task.name, "run", {"full_refresh": True}, site=self.name)
+                    await self.mesh.client.control_task(
+                        task.name, "run", {"full_refresh": True}, site=self.name, yes=True
+                    )
                     await asyncio.sleep(3)
             return not await asyncio.to_thread(self.find_differences)
 
@@ -139,7 +141,7 @@ async def shop(mesh: SiteMesh, postgresql_logical: str) -> AsyncIterator[Shop]:
         for site in mesh.sites:
             site.destroy()
     for table in shop.tables:
-        await mesh.client.delete_task(f"{shop.name}-{table}")
+        await mesh.client.delete_task(f"{shop.name}-{table}", yes=True)
 
 
 def is_clone_reported(site: Site) -> bool:
@@ -183,7 +185,7 @@ async def test_a_new_computer_replaces_the_records_only_when_asked(shop: Shop) -
     old, client = await shop.open("appended", "replaced", "mirrored"), shop.mesh.client
     await shop.collect_without_link(old)
     new, stored = await shop.prepare_computer(old), shop.warehouse.read_table("appended")
-    await client.revoke_site(shop.name)
+    await client.revoke_site(shop.name, yes=True)
     await new.start("--upstream", (await client.add_site(shop.name, labels={"name": shop.name})).token)
     await new.add_connection("till", shop.till.url)
     old.restore_link()
@@ -193,6 +195,6 @@ async def test_a_new_computer_replaces_the_records_only_when_asked(shop: Shop) -
         assert "another installation" in (report.error or "")
         assert "--full-refresh" in (report.error or "")
         assert table != "appended" or len(shop.warehouse.read_table(table)) == len(stored)
-        await client.control_task(task, "run", {"full_refresh": True}, site=shop.name)
+        await client.control_task(task, "run", {"full_refresh": True}, site=shop.name, yes=True)
     await shop.sell_and_compare()
     await shop.mesh.wait_for_site(shop.name, lambda site: not any(task.error for task in site.tasks))

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from collect_node import Unconfirmed
 from collect_node.schema.backup import BackupStatus, SettingsBackup
 from node.backup.objects import generate_keys
 from node.backup.replay import BackupReplay
@@ -87,7 +88,7 @@ async def test_site_keeps_everything_while_its_main_mesh_is_restored(tmp_path: P
         async def has_no_slot() -> bool:
             return not till.fetch_rows(SLOTS)
 
-        await client.delete_task("sales")
+        await client.delete_task("sales", yes=True)
         await wait_until(has_no_slot, "the replication slot is dropped", every=0.5)
 
 
@@ -110,7 +111,7 @@ async def test_site_fails_over_through_a_proxy_and_survives_a_wrong_start(tmp_pa
             await site.start("--upstream", site.upstream_token, "--allow-connection", "till")
             await site.add_connection("till", "sqlite:till.db")
             await mesh.wait_for_site("berlin", lambda seen: seen.state == "online")
-            await mesh.client.relabel_site("berlin", {"kind": "shop"})
+            await mesh.client.relabel_site("berlin", {"kind": "shop"}, yes=True)
             await wait_for_copy(mesh, site, "sales")
 
             (first,) = [node for node in mesh.main.nodes if "enroll site" in node.log.read_text()]
@@ -153,10 +154,10 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
                 return any(run.state == "succeeded" and run.records.written for run in await owner.list_runs(task.id))
 
         await wait_until(has_taken, "the message is in the buffer")
-        await client.relabel_site("oslo", {"kind": "typo"})
+        await client.relabel_site("oslo", {"kind": "typo"}, yes=True)
         site.restore_link()
         await mesh.wait_for_site("oslo", lambda seen: "no longer match the task orders" in str(seen.warnings))
-        await client.relabel_site("oslo", {"kind": "shop"})
+        await client.relabel_site("oslo", {"kind": "shop"}, yes=True)
         await mesh.wait_for_report("oslo", "orders", lambda seen: seen.delivered_records and not seen.backlog_records)
         assert run_sql(mesh.main.root / "warehouse.db", "SELECT id FROM orders") == [(1,)]
 
@@ -164,7 +165,7 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
             async with site.open_client() as owner:
                 return not [at async for at in owner.iter_tasks(tenant="upstream")]
 
-        await client.relabel_site("oslo", {"kind": "closed"})
+        await client.relabel_site("oslo", {"kind": "closed"}, yes=True)
         await wait_until(has_no_task, "the site removes the task")
 
         await client.relabel_site("oslo", {"kind": "shop"})
@@ -178,13 +179,16 @@ async def test_relabelling_keeps_messages_that_cannot_be_read_again(tmp_path: Pa
                 return bool(await owner.list_runs(task.id)) and not await queue.keys(f"{tmp_path.name}*")
 
         await wait_until(has_taken_both, "the messages are in the buffer")
-        await client.delete_task("orders")
+        await client.delete_task("orders", yes=True)
         await client.get_site("oslo")  # the node that answers knows of the deletion
         site.restore_link()
         kept = "orders was deleted, but the site keeps 2 undelivered records"
         await mesh.wait_for_site("oslo", lambda seen: kept in str(seen.problems))
         async with site.open_client() as owner:
-            await owner.delete_task((await anext(owner.iter_tasks(tenant="upstream"))).id)
+            orphan = await anext(owner.iter_tasks(tenant="upstream"))
+            with pytest.raises(Unconfirmed, match=r"would be discarded.*\(2 rows\)"):
+                await owner.delete_task(orphan.id)
+            await owner.delete_task(orphan.id, yes=True)
         await mesh.wait_for_site("oslo", lambda seen: not seen.problems and not seen.buffer_bytes)
 
 

@@ -97,7 +97,7 @@ async def shops(mesh: SiteMesh) -> AsyncIterator[Shops]:
     shops = Shops(mesh, f"t{len(mesh.sites)}")
     yield shops
     for task in shops.tasks:
-        await mesh.client.delete_task(task)
+        await mesh.client.delete_task(task, yes=True)
     for site in mesh.sites:
         if site.running:
             await site.kill()
@@ -134,7 +134,7 @@ async def test_outages_and_kills_lose_nothing_and_repeat_nothing(shops: Shops) -
 
     run_sql(first.root / "till.db", "DELETE FROM sales WHERE id % 2")
     await shops.wait_until_equal(lambda: shops.read_table("replaced"))
-    await shops.mesh.client.control_task(appends, "run", {"full_refresh": True}, site="berlin")
+    await shops.mesh.client.control_task(appends, "run", {"full_refresh": True}, site="berlin", yes=True)
     await shops.wait_until_equal(lambda: shops.read_table("appended"))
 
 
@@ -249,7 +249,7 @@ async def test_a_restored_warehouse_stops_the_delivery(shops: Shops, remedy: str
     assert "--full-refresh" in (report.error or "")
     assert len(shops.read_table("sales")) == 10
 
-    await shops.mesh.client.control_task(task, "run", {remedy: True}, site=site.name)
+    await shops.mesh.client.control_task(task, "run", {remedy: True}, site=site.name, yes=True)
     expected = [row for row in shops.read_sales() if remedy == "full_refresh" or not 10 < row[1] <= 20]
     await shops.wait_until_equal(lambda: shops.read_table("sales"), lambda: expected)
     await shops.mesh.wait_for_report(site.name, task, lambda at: not at.error)
@@ -354,11 +354,11 @@ async def test_a_continuous_task_stops_failing_once_it_reads_again(shops: Shops,
         return not till.fetch_rows(f"SELECT 1 {slots}")
 
     await sell_and_recover()
-    await mesh.client.relabel_site("west", {"test": "typo"})
+    await mesh.client.relabel_site("west", {"test": "typo"}, yes=True)
     await wait_until(has_no_slot, "the replication slot is dropped", 120, 0.2)
-    await mesh.client.relabel_site("west", {"test": shops.label})
+    await mesh.client.relabel_site("west", {"test": shops.label}, yes=True)
     await mesh.wait_for_report("west", task, lambda at: "--site west --full-refresh" in str(at.error))
-    await mesh.client.control_task(task, "run", {"full_refresh": True}, site="west")
+    await mesh.client.control_task(task, "run", {"full_refresh": True}, site="west", yes=True)
     await sell_and_recover()
 
     async with site.open_client() as owner:

@@ -142,7 +142,7 @@ async def test_streams_from_a_log_run_as_one_process(tmp_path: Path) -> None:
         await submit_task(node, spec := {**TASK, "source": source, "sink": TO_TABLES})
         assert "set combine_streams = true" in str(await wait_for_end(node, "t"))
         async with node.open_client() as client:
-            await client.replace_task("t", {**spec, "name": "t", "combine_streams": True})
+            await client.replace_task("t", {**spec, "name": "t", "combine_streams": True}, yes=True)
         await wait_for_end(node, "t")
         assert (await run_again(mesh)).state == "succeeded"
         write_files(mesh, orders=[{"id": 1}, {"id": 2}], items=[item, {**item, "sku": "b"}])

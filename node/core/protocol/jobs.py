@@ -106,7 +106,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
     `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
-    the latter too.
+    the latter too. `reload`: the revision at which the user last had all streams read again by key.
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
@@ -150,6 +150,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stream_resets: dict[str, int] = {}
     load_ms: int = 0
     letter_types: tuple[str, ...] = ()
+    reload: int = 0
     as_caller: bool = False
     site: str = ""
     sink_nodes: tuple[str, ...] = ()

@@ -289,7 +289,8 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         return _build_stream_job(task, run, run.stream_runs, job, mesh_id)
     if job.key.kind == "plan":
         states = collect_stream_states(task.facts, without=job.sink_run)
-        return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task))
+        reload = task.desired.cursor_revision if run.effective.revision >= task.desired.cursor_revision else 0
+        return structs.replace(job, stream_states=states, stream_resets=_collect_stream_resets(task), reload=reload)
     if run.resumes_by_position and (resets := _collect_stream_resets(task)):
         job = structs.replace(job, stream_resets=resets)
     return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)

@@ -57,6 +57,8 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
 
 
 def _merge_states(older: StreamState, newer: StreamState) -> StreamState:
+    if newer.plan.reload > older.plan.reload:
+        older = replace(older, cursor=None, source_state={})
     cursors = older.cursor, newer.cursor
     last_position = older.cursor if newer.cursor is None else newer.cursor  # positions have no order
     published = max(older.published, newer.published)

@@ -8,10 +8,12 @@ from aiohttp import web
 from msgspec import Meta
 from structlog import get_logger
 
+from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import DeletionReport
 from node.api.context import record_change
-from node.api.request import TenantFilter
+from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
+from node.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.retention.rules import RULES, RUNS
 from node.services.retention.sweep import Sweeper, SweepRequest
@@ -62,14 +64,20 @@ class RetentionService(Service):
         """Apply the retention rules now. The answer comes when that is done."""
         return await self._sweep_mesh(request, SweepRequest(tenant=tenant, task=body.task, plan=body.plan))
 
-    @post("/v1/erasures", role="admin", scope="tenant")
+    @post("/v1/erasures", role="admin", scope="tenant", destroys=True)
     async def erase_records(
-        self, request: web.Request, tenant: TenantFilter, body: ErasureBody
+        self, request: web.Request, tenant: TenantFilter, body: ErasureBody, *, confirmed: Confirmed = False
     ) -> list[DeletionReport]:
         """Delete records from sinks and dead letters, by the value of a field.
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
+        loss = Loss(
+            effect=f"the records with these values in {body.field} would be erased for good, from the sinks and dead "
+            f"letters of {body.task or 'all tasks'} of {tenant or 'all tenants'}",
+            alternative="--plan only counts them",
+        )
+        require_confirmation([] if body.plan else [loss], confirmed=confirmed)
         order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
         return await self._sweep_mesh(request, order)
 

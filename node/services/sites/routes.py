@@ -10,17 +10,25 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from collect_node.plugin.hosts import is_loopback
+from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site, SiteInvitation
 from collect_node.schema.spec import Name
+from collect_node.site_status import list_backlog_losses
 from gossip.versions import TYPED_PROTOCOL
 from node.api.context import Caller, record_change
-from node.api.request import TenantFilter
+from node.api.request import Confirmed, TenantFilter
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post
 from node.api.signature import Param
 from node.calls import CheckSiteRunsTask, handles
 from node.core.task_view import format_timestamp
-from node.problems import build_not_found, build_parameter_error, build_refusal, build_validation_error
+from node.problems import (
+    build_not_found,
+    build_parameter_error,
+    build_refusal,
+    build_validation_error,
+    require_confirmation,
+)
 from node.security.site_tokens import SECRET_LENGTH, SiteToken, hash_credential
 from node.service import ServiceHost
 from node.services.sites.catalog import TaskCatalog
@@ -137,8 +145,10 @@ class SiteRoutes:
             reason = "it is revoked" if site.revoked else "its labels do not match"
             raise build_not_found(f"the site {site.name} does not run the task {task.name}: {reason}")
 
-    @post("/v1/sites", status=201, problems=(409, 503), **_ADMIN)
-    async def add_site(self, body: SiteBody, caller: Caller, request: web.Request) -> Reply[SiteInvitation]:
+    @post("/v1/sites", status=201, problems=(409, 503), destroys=True, **_ADMIN)
+    async def add_site(
+        self, body: SiteBody, caller: Caller, request: web.Request, *, confirmed: Confirmed = False
+    ) -> Reply[SiteInvitation]:
         """Add a site, or give it a new token. The answer is the only place where the token is ever shown."""
         _check_site_body(body, caller)
         self._check_addition(body, caller)
@@ -148,6 +158,7 @@ class SiteRoutes:
         await self._sightings.refresh()
         before, secret = self._check_addition(body, caller), secrets.token_bytes(SECRET_LENGTH)
         site = _build_record(body, caller, before, secret)
+        require_confirmation(self._list_replacement_losses(before), confirmed=confirmed)
         site = replace(site, tenant_epoch=self._host.settings.get_tenant_epoch(site.tenant))
         if not (urls := choose_urls(site, self._host, self._sightings)[:MAX_TOKEN_URLS]):
             raise build_refusal(409, "no-port", "no node can listen for sites; `collect cluster` shows why")
@@ -169,6 +180,14 @@ class SiteRoutes:
             invitation.warnings.append(f"there was no site {site.name} to replace, so this is a new one")
         return Reply(invitation, {"Location": f"/v1/sites/{site.name}"})
 
+    def _list_replacement_losses(self, before: SiteRecord | None) -> list[Loss]:
+        """Describe the backlog that a site's old computer has reported. That it is silent is why it is replaced."""
+        if before is None or not before.is_active:
+            return []
+        rows = self._views.describe_site(before).backlog_records
+        effect = f"the old computer of the site {before.name} would be refused, and could not deliver its backlog"
+        return [Loss(effect=effect, rows=rows)] if rows else []
+
     def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:
         """Return the site that has this name now. Raises Refused if it cannot be added."""
         if self._host.core.protocol < TYPED_PROTOCOL:
@@ -188,22 +207,33 @@ class SiteRoutes:
             raise build_refusal(409, "name-taken", f"the site {site.name} has joined already; {remedy}")
         return site
 
-    @patch("/v1/sites/{name}", problems=(404, 503), **_ADMIN)
-    async def relabel_site(self, name: str, body: LabelsBody, caller: Caller, request: web.Request) -> Site:
+    @patch("/v1/sites/{name}", problems=(404, 503), destroys=True, **_ADMIN)
+    async def relabel_site(
+        self, name: str, body: LabelsBody, caller: Caller, request: web.Request, *, confirmed: Confirmed = False
+    ) -> Site:
         """Set or remove labels of a site. It then starts and stops tasks accordingly."""
+        await self._views.refresh()
         before, problems = self._find_record(name, caller), SpecProblems()
         labels = {key: value for key, value in (before.labels | body.labels).items() if value is not None}
         check_labels(labels, "/labels", problems)
         if problems.items:
             raise build_validation_error(problems.items, "the site")
-        return await self._change_site(
-            request, before, replace(before, labels=labels, labels_version=before.labels_version + 1)
-        )
+        after = replace(before, labels=labels, labels_version=before.labels_version + 1)
+        lost = {task.id for task in self._catalog.list_tasks(before) if not task.is_assigned_to(after)}
+        require_confirmation(list_backlog_losses([self._views.describe_site(before)], lost), confirmed=confirmed)
+        return await self._change_site(request, before, after)
 
-    @delete("/v1/sites/{name}", problems=(404, 503), destroys=False, **_ADMIN)
-    async def revoke_site(self, name: str, caller: Caller, request: web.Request) -> Site:
+    @delete("/v1/sites/{name}", problems=(404, 503), destroys=True, **_ADMIN)
+    async def revoke_site(
+        self, name: str, caller: Caller, request: web.Request, *, confirmed: Confirmed = False
+    ) -> Site:
         """Revoke a site. All live nodes refuse it within a second. The rows that it has delivered stay."""
         before = self._find_record(name, caller)
+        if not (confirmed or before.revoked):
+            await self._views.refresh()
+            site = self._views.describe_site(before)
+            require_confirmation(list_backlog_losses([site], {task.task for task in site.tasks}), confirmed=False)
+            before = self._find_record(name, caller)
         return await self._change_site(request, before, replace(before, revoked=True))
 
     async def _change_site(self, request: web.Request, before: SiteRecord, after: SiteRecord) -> Site:

@@ -54,14 +54,14 @@ class AssignedTaskCalls:
     async def _create_task(self, call: CreateAssignedTask) -> Task:
         spec = decode_spec(call.spec)
         checked = CheckedSpec(call.spec, UPSTREAM, spec.name, spec)
-        return (await self._submits.submit_tasks([checked], key=call.key, durability=None)).tasks[0]
+        return (await self._submits.submit_tasks([checked], key=call.key, durability=None, confirmed=True)).tasks[0]
 
     @handles
     async def _change_task(self, call: ChangeAssignedTask) -> Task:
         slot = (await self._replicas.find_task_id(TaskRef(call.id))).slot
         if not self._is_assigned(before := await self._replicas.read(slot, ReadTask(call.id))):
             raise build_not_found(f"task {call.id} was not assigned by the main mesh")
-        options = msgspec.convert(call.options, ControlOptions)
+        options = msgspec.convert({**call.options, "confirmed": True}, ControlOptions)  # the main mesh has asked
         task = await self._replicas.write(slot, ControlTask(call.id, call.action, options, call.key))
         task.warnings = await SourceReleases(self._host).settle_source("replace", before, task)
         return task

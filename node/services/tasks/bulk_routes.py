@@ -15,7 +15,7 @@ from aiohttp import web
 from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.context import Caller
-from node.api.request import BODY_TIMEOUT, IdempotencyKey
+from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.problems import Refused, build_refusal, build_validation_error
@@ -48,9 +48,12 @@ TRANSIENT_STATUSES = frozenset({429, 503, 507})
 class BulkSubmit:
     """The lines of one request, and the outcome of each."""
 
-    def __init__(self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, own: str | None) -> None:
+    def __init__(
+        self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, confirmed: bool, own: str | None
+    ) -> None:
         self._tasks, self._checker = tasks, tasks.build_checker(own)
         self._key, self._durability, self._force = key, durability, force
+        self._confirmed = confirmed
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
         self._achieved: list[int] = []
@@ -110,6 +113,7 @@ class BulkSubmit:
                 key=key,
                 durability=self._durability,
                 force=self._force,
+                confirmed=self._confirmed,
             )
         except Refused as refused:
             if refused.problem.status in TRANSIENT_STATUSES:
@@ -141,7 +145,15 @@ class BulkSubmits:
     def __init__(self, submits: TaskSubmits) -> None:
         self._submits = submits
 
-    @post("/v1/tasks/batch", role="operator", scope="tenant", body=str, media=(NDJSON,), problems=(415, 429, 503, 507))
+    @post(
+        "/v1/tasks/batch",
+        role="operator",
+        scope="tenant",
+        body=str,
+        media=(NDJSON,),
+        problems=(415, 429, 503, 507),
+        destroys=True,
+    )
     async def create_tasks(
         self,
         request: web.Request,
@@ -150,6 +162,7 @@ class BulkSubmits:
         key: IdempotencyKey,
         durability: Durability = None,
         force: Force = False,
+        confirmed: Confirmed = False,
     ) -> Reply[BulkSubmitResult]:
         """Create many tasks, one JSON object per line. An invalid line does not block the others.
 
@@ -157,7 +170,9 @@ class BulkSubmits:
         """
         if request.content_type != NDJSON:
             raise build_refusal(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
-        batch = BulkSubmit(self._submits, key, durability=durability, force=force, own=caller.tenant)
+        batch = BulkSubmit(
+            self._submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant
+        )
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
                 async for lines in groups:

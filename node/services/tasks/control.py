@@ -18,10 +18,14 @@ from msgspec import UNSET
 from collect_node.plugin import AppendSink, Source, ordering
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import Bound, NewTask, StreamSpec, TaskSpec
+from collect_node.schema.losses import Loss
+from collect_node.schema.sites import Site
+from collect_node.schema.spec import Bound, NewTask, TaskSpec
 from collect_node.schema.tasks import TERMINAL, Task, explain_reload, is_selected
+from collect_node.site_status import list_backlog_losses
 from node.api.context import Caller, record_change
 from node.api.request import (
+    Confirmed,
     IdempotencyKey,
     IfMatch,
     Nothing,
@@ -36,7 +40,7 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Ask, Call, CheckSiteRunsTask, handles
+from node.calls import Ask, Call, CheckSiteRunsTask, CountUndelivered, ListSites, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import find_change_position
@@ -48,12 +52,13 @@ from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
 from node.execution.change_rules import choose_change_modes
-from node.problems import Refused, build_parameter_error, build_refusal
+from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
+from node.services.tasks.losses import TaskLosses
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
@@ -66,7 +71,14 @@ from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.model import RequestBody
-from node.spec.streams import get_stream_label, matches_stream
+from node.spec.streams import (
+    extract_sink_identities,
+    get_stream_label,
+    has_placeholder,
+    list_changed_rules,
+    matches_stream,
+)
+from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from state import merge
@@ -96,6 +108,10 @@ STARTS_OVER_WARNING = (
 HISTORY_WARNING = (
     "source, sinks or transforms have changed: all tables are loaded again; a history is never replaced, so it gets a "
     "reload record and then all rows, and its earlier records stay as they are, even if a transform now masks a field"
+)
+RELOAD_WARNING = (
+    "the next run reads all rows again and updates them by key; rows that it does not read stay as they are, even if "
+    "a transform now masks or drops a field"
 )
 OTHER_IDENTITY = "a task keeps its name and tenant; submit another task instead"
 MAX_CURSOR_BYTES = 256 << 10
@@ -157,9 +173,16 @@ class _Change(NamedTuple):
 Change = Annotated[_Change, From(_Change)]
 SiteParam = Annotated[str | None, Param("For a task with `sites`: act only at this site.")]
 _ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody}
-_CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
-_CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422, 503, 507)}
+Reload = Annotated[
+    bool, Param("Instead of starting over, read all rows again and update them by key. Other rows of the copy stay.")
+]
+_ROUTE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
+_ROUTE_WITH_BODY: dict[str, Any] = {**_ROUTE, "problems": (404, 409, 412, 422, 503, 507)}
 """For a route that reads its body itself."""
+_CHANGE: dict[str, Any] = {**_ROUTE, "destroys": False}
+_CHANGE_WITH_BODY: dict[str, Any] = {**_ROUTE_WITH_BODY, "destroys": False}
+_DESTROY: dict[str, Any] = {**_ROUTE, "destroys": True}
+_DESTROY_WITH_BODY: dict[str, Any] = {**_ROUTE_WITH_BODY, "destroys": True}
 
 
 class TaskControls:
@@ -172,18 +195,21 @@ class TaskControls:
         self._ask = ask
 
     @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
-    @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_DESTROY_WITH_BODY)
     @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
-    async def control_task(self, change: Change, action: str, site: SiteParam = None) -> Reply[Task]:
+    async def control_task(
+        self, change: Change, action: str, site: SiteParam = None, *, confirmed: Confirmed = False
+    ) -> Reply[Task]:
         """Ask one task to {action}."""
-        options = await _read_control_options(change.request, action)
+        options = await _read_control_options(change.request, action, confirmed=confirmed)
         if site is not None:
             task_id, options.site = await self._replicas.find_task_id(change.task), site
             await self._ask(CheckSiteRunsTask(site, str(task_id)))
         return await self._apply_change(change, action, options)
 
-    @post("/v1/tasks:{action:pause|resume|cancel|delete}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
-    @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks:{action:pause|resume|cancel}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks:{action:delete}", name="delete_tasks", body=Nothing, **_DESTROY_WITH_BODY)
+    @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_DESTROY_WITH_BODY)
     @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **_CHANGE_WITH_BODY)
     async def control_tasks(
         self,
@@ -193,6 +219,7 @@ class TaskControls:
         selection: QueryFilter,
         key: IdempotencyKey,
         select_all: Annotated[bool, Param("Select all tasks. Required if no filter is given.", "all")] = False,
+        confirmed: Confirmed = False,
     ) -> Reply[MatchCount]:
         """Apply `{action}` to all tasks that match the filter.
 
@@ -202,26 +229,29 @@ class TaskControls:
             raise build_parameter_error(
                 "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
-        return await self._change_matching_tasks(request, action, selection, key)
+        return await self._change_matching_tasks(request, action, selection, key, confirmed=confirmed)
 
     @post(
         "/v1/tenants/{tenant}/{action:pause|resume|cancel}", name="{action}_tenant", body=Nothing, **_CHANGE_WITH_BODY
     )
-    @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **_DESTROY_WITH_BODY)
     @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **_CHANGE_WITH_BODY)
     async def control_tenant(
-        self, request: web.Request, tenant: str, action: str, key: IdempotencyKey
+        self, request: web.Request, tenant: str, action: str, key: IdempotencyKey, *, confirmed: Confirmed = False
     ) -> Reply[MatchCount]:
         """Ask all tasks of a tenant to {action}."""
-        return await self._change_matching_tasks(request, action, TaskSelector(tenant=tenant), key)
+        return await self._change_matching_tasks(request, action, TaskSelector(tenant=tenant), key, confirmed=confirmed)
 
-    @put("/v1/tasks/{id}", body=NewTask, media=(JSON, TOML), **_CHANGE_WITH_BODY)
-    async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
+    @put("/v1/tasks/{id}", body=NewTask, media=(JSON, TOML), **_DESTROY_WITH_BODY)
+    async def replace_task(
+        self, change: Change, caller: Caller, *, reload: Reload = False, confirmed: Confirmed = False
+    ) -> Reply[Task]:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
         spec = await self._submits.check_replacement(task_file, caller.tenant)
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
-            reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
+            options = ControlOptions(spec=spec.data, reload=reload, confirmed=confirmed)
+            reply = await self._apply_change(change, "replace", options)
         reply.value.warnings += [*spec.hints, *warnings]
         return reply
 
@@ -231,38 +261,40 @@ class TaskControls:
         body, table = await read_typed_body(change.request, PatchBody)
         return await self._apply_change(change, "patch", ControlOptions(**extract_given_fields(body, table)))
 
-    @delete("/v1/tasks/{id}", **_CHANGE)
+    @delete("/v1/tasks/{id}", **_DESTROY)
     async def delete_task(
         self,
         change: Change,
         *,
         keep_slot: Annotated[bool, Param("Keep the task's replication slot, because another mesh reads it.")] = False,
+        confirmed: Confirmed = False,
     ) -> Reply[Task]:
         """Delete the task, and return it as it was."""
-        return await self._apply_change(change, "delete", ControlOptions(), keep_slot=keep_slot)
+        return await self._apply_change(change, "delete", ControlOptions(confirmed=confirmed), keep_slot=keep_slot)
 
     @put("/v1/tasks/{id}/state", **_CHANGE)
     async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
         """Move the cursor. The next run continues from there."""
         return await self._apply_change(change, "state", ControlOptions(cursor=ENCODER.encode(body.cursor)))
 
-    @delete("/v1/tasks/{id}/state", **_CHANGE)
-    async def reset_state(self, change: Change) -> Reply[Task]:
+    @delete("/v1/tasks/{id}/state", **_DESTROY)
+    async def reset_state(self, change: Change, *, confirmed: Confirmed = False) -> Reply[Task]:
         """Forget cursor and coverage. The next run replaces the result."""
-        return await self._apply_change(change, "state", ControlOptions())
+        return await self._apply_change(change, "state", ControlOptions(confirmed=confirmed))
 
-    @delete("/v1/tasks/{id}/dead-letters", **_CHANGE)
+    @delete("/v1/tasks/{id}/dead-letters", **_DESTROY)
     async def discard_dead_letters(
         self,
         change: Change,
         *,
         cause: LetterCause = None,
         ids: Annotated[str | None, Param("Only the dead letters with these ids, separated by commas.")] = None,
+        confirmed: Confirmed = False,
     ) -> Reply[Task]:
         """Delete dead letters of a task without delivering them. By default all of them."""
         if change.request.query.keys().isdisjoint(("cause", "ids")):
-            return await self._apply_change(change, "discard", ControlOptions())
-        options = ControlOptions(cause=cause, ids=ids.split(",") if ids else None)
+            return await self._apply_change(change, "discard", ControlOptions(confirmed=confirmed))
+        options = ControlOptions(cause=cause, ids=ids.split(",") if ids else None, confirmed=confirmed)
         return await self._apply_change(change, "discard-some", options)
 
     @post("/v1/tasks/{id}/backfill", **_CHANGE)
@@ -302,10 +334,14 @@ class TaskControls:
             raise build_refusal(409, "superseded", f"the task is {explain_superseded_task(task.id, holder[1].id)}")
 
     async def _change_matching_tasks(
-        self, request: web.Request, action: str, selection: TaskSelector, key: str
+        self, request: web.Request, action: str, selection: TaskSelector, key: str, *, confirmed: bool
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
-        options, changed, cursor = await _read_control_options(request, action), 0, None
+        options = await _read_control_options(request, action, confirmed=confirmed)
+        if not confirmed and (action == "delete" or options.full_refresh or options.accept_sink):
+            require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
+        changed = 0
+        cursor = None
         warnings: list[str] = []
 
         async def change_task(task: Task) -> Task:
@@ -327,10 +363,39 @@ class TaskControls:
                 record_change(request, None, {"tasks": changed})
                 return Reply(MatchCount(told=changed, warnings=warnings), {"Idempotency-Key": key})
 
+    async def _list_matching_losses(self, action: str, options: ControlOptions, selection: TaskSelector) -> list[Loss]:
+        """List what an action would destroy in all matching tasks, so that it is refused before any is changed."""
+        losses: list[Loss] = []
+        cursor = None
+        while True:
+            page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
+            tasks = [task for task in page.items if is_selected(task, action, selection.state)]
+            if action == "delete":
+                tasks = [task for task in tasks if task.dead_letters or "sites" in task.spec or task.tenant == UPSTREAM]
+            for task_losses in await asyncio.gather(
+                *(fetch_losses(self._replicas, task.id, action, options) for task in tasks)
+            ):
+                losses += task_losses
+            if (cursor := page.next) is None:
+                return losses
 
-async def _read_control_options(request: web.Request, action: str) -> ControlOptions:
+
+async def fetch_losses(replicas: Replicas, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
+    """Ask a replica what an action would destroy. An action that the task's state forbids destroys nothing."""
+    slot = (await replicas.find_task_id(TaskRef(task_id))).slot
+    check = msgspec.structs.replace(options, confirmed=False, only_checks=True)
+    try:
+        await replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
+    except Refused as refused:
+        if not refused.problem.losses and refused.problem.status != 409:
+            raise
+        return refused.problem.losses
+    return []
+
+
+async def _read_control_options(request: web.Request, action: str, *, confirmed: bool) -> ControlOptions:
     body, _ = await read_typed_body(request, _ACTION_BODIES.get(action, Nothing))
-    options = ControlOptions(**msgspec.structs.asdict(body))
+    options = ControlOptions(**msgspec.structs.asdict(body), confirmed=confirmed)
     _require_storable_numbers(options.letters)
     return options
 
@@ -354,6 +419,8 @@ class TaskChanger:
         if (task_id := parse_task_id(call.id)) is not None:
             store.driver.compactor.restore_batch(task_id.slot, task_id.batch)
         reader = store.open_possibly_deleted_task(call.id)
+        sites = await self._fetch_sites(reader, call.action)
+        undelivered = await self._count_undelivered(reader, call)
         run_key = f"{reader.id}|{call.key}"
         for kind in (*_COMMAND_KINDS.get(call.action, (call.action,)), CommandSites.kind):
             if user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]):
@@ -365,17 +432,21 @@ class TaskChanger:
         commands, before = self._list_commands(reader, call, run_key), reader.describe_task()
         if any(isinstance(command, ReplayLetters) for command in commands):
             _check_replay(reader, self._registry)
+        discarded = _choose_discarded_letters(reader, call) if call.action in ("discard", "discard-some") else None
+        self._require_confirmation(reader, call.arguments, commands, sites, discarded, undelivered)
+        if call.arguments.only_checks:
+            return before
         facts = store.build_facts(reader.id, commands, call.key)
-        if call.action in ("discard", "discard-some"):
-            ids = _choose_discarded_letters(reader, call)
+        if discarded is not None:
             facts = user_facts.build_erase_facts(
-                reader.id, reader.facts, ids, writer=store.core.writer, key=uuid.uuid4().hex
+                reader.id, reader.facts, discarded, writer=store.core.writer, key=uuid.uuid4().hex
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
         if call.action in ("replace", "backfill", "resume", "delete") and not is_companion(reader.effective.spec):
             await update_companions(store, call.id, call.key)
         if call.action == "delete":
+            before.warnings += [loss.effect for loss in list_backlog_losses(sites, {before.id})]
             return before
         task = describe_changed_task(TaskReader(store.core, reader.id, read_wall_ms()), run_key)
         for command in commands:
@@ -385,19 +456,57 @@ class TaskChanger:
             earlier = msgspec.convert(before.spec, TaskSpec)
             task.warnings += list_leftover_warnings(earlier, decode_spec(call.arguments.spec), self._registry)
         if call.action == "replace":
-            if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
-                task.warnings.append(explain_start_over(decode_spec(call.arguments.spec), self._registry))
-            elif before.run is not None or reader.effective.spec.sites is not None:
-                task.warnings += list_stream_warnings(
-                    reader.effective.spec, decode_spec(call.arguments.spec), self._registry
-                )
-            task.warnings += credentials.list_credential_warnings(decode_spec(call.arguments.spec))
+            task.warnings += self._list_edit_warnings(reader, before, commands, decode_spec(call.arguments.spec))
         return task
+
+    async def _fetch_sites(self, reader: TaskReader, action: str) -> list[Site]:
+        """Return the sites of a task, if the action can take the task away from them."""
+        if reader.effective.spec.sites is None or action not in ("delete", "replace"):
+            return []
+        return await self._store.driver.rpc.call_local(ListSites(tasks=[str(reader.id)]))
+
+    async def _count_undelivered(self, reader: TaskReader, call: ControlTask) -> int | None:
+        """Count the records that a deletion at a site would discard. None: the number is unknown."""
+        if call.action != "delete" or call.arguments.confirmed or reader.group.tenant != UPSTREAM:
+            return 0
+        nodes = reader.describe_task().spec.get("placement", {}).get("nodes", [])
+        answers = await self._store.driver.rpc.call_all(nodes, CountUndelivered(str(reader.id)))
+        return next(iter(answers.values()), 0)
+
+    def _require_confirmation(
+        self,
+        reader: TaskReader,
+        options: ControlOptions,
+        commands: list[Command],
+        sites: list[Site],
+        discarded: set[str] | None,
+        undelivered: int | None,
+    ) -> None:
+        if options.confirmed:
+            return
+        losses = TaskLosses(reader, self._registry)
+        listed = losses.list_losses(commands, sites) if discarded is None else losses.list_letter_losses(len(discarded))
+        require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
+
+    def _list_edit_warnings(
+        self, reader: TaskReader, before: Task, commands: list[Command], spec: TaskSpec
+    ) -> list[str]:
+        edits = [command for command in commands if isinstance(command, ReplaceSpec)]
+        warnings = []
+        if any(edit.generation for edit in edits):
+            warnings.append(explain_start_over(spec, self._registry))
+        elif any(edit.cursor is None for edit in edits):
+            warnings.append(RELOAD_WARNING)
+        elif before.run is not None or reader.effective.spec.sites is not None:
+            warnings += list_stream_warnings(reader.effective.spec, spec, self._registry)
+        return [*warnings, *credentials.list_credential_warnings(spec)]
 
     def _list_commands(self, reader: TaskReader, call: ControlTask, run_key: str) -> list[Command]:
         """List the commands that carry out the action. Raises Refused if the task's state does not allow it."""
         options, state = call.arguments, reader.get_state()[0]
         commands: list[Command]
+        if options.reload and call.action == "run":
+            return _reload_task(reader, options, run_key, self._registry)
         match call.action:
             case action if options.site or (reader.effective.spec.sites is not None and action not in _SAME_WITH_SITES):
                 commands = _command_sites(reader, call, run_key, self._registry, self._list_connections())
@@ -425,7 +534,7 @@ class TaskChanger:
             case "patch":
                 commands = list(_patch_spec(options))
             case "replace":
-                commands = _replace_spec(reader, options.spec, run_key, self._registry)
+                commands = _replace_spec(reader, options, run_key, self._registry)
             case "state":
                 commands = [_set_cursor(reader, options.cursor, self._registry, self._list_connections())]
             case "normal" | "unusual":
@@ -508,15 +617,10 @@ def explain_start_over(spec: TaskSpec, registry: Registry) -> str:
 
 def list_stream_warnings(before: TaskSpec, after: TaskSpec, registry: Registry) -> list[str]:
     """Warn of each table in `[streams]` that has changed in more than `skip`."""
-
-    def get_rule(spec: TaskSpec, name: str) -> StreamSpec:
-        return msgspec.structs.replace(spec.streams.get(name, StreamSpec()), skip=None)
-
     effect = "adds its rows to the history" if _keeps_history(after, registry) else "replaces its copy"
     return [
         f"the settings of stream {name!r} have changed: the next run collects it again, and {effect}"
-        for name in sorted({*before.streams, *after.streams})
-        if get_rule(before, name) != get_rule(after, name)
+        for name in list_changed_rules(before, after, registry)
     ]
 
 
@@ -568,6 +672,25 @@ def _start_run(
     if options.accept_new:
         start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held)
     return commands + ((_restart_capture(reader, start) if restarts else []) or [start])
+
+
+def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
+    """Start a run that reads the source from its beginning. The generation stays, so the sinks replace nothing."""
+    if options.full_refresh or options.streams or options.site:
+        raise build_refusal(409, "no-reload", "a reload concerns the whole task, and cannot be a full refresh too")
+    if options.accept_new:
+        raise build_refusal(409, "no-reload", "run the task with --accept-new first, and then with --reload")
+    spec = reader.effective.current
+    _require_reloadable(reader, spec, registry)
+    _require_idle_task(reader)
+    start = StartRun(name_run("run", reader, run_key), accept_sink=options.accept_sink)
+    return [ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), cursor=None), start]
+
+
+def _require_reloadable(reader: TaskReader, spec: TaskSpec, registry: Registry) -> None:
+    if obstacle := TaskLosses(reader, registry).explain_reload_obstacle(spec):
+        remedy = "without --reload, an edit or --full-refresh replaces the copy"
+        raise build_refusal(409, "no-reload", f"the task cannot be reloaded by key: {obstacle}; {remedy}")
 
 
 def _restart_task(
@@ -726,7 +849,8 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
         yield ChangeRetryPolicy(options.retry)
 
 
-def _replace_spec(reader: TaskReader, canonical: bytes, run_key: str, registry: Registry) -> list[Command]:
+def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
+    canonical = options.spec
     spec, before = decode_spec(canonical), reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
         raise build_refusal(409, "identity", OTHER_IDENTITY)
@@ -735,6 +859,9 @@ def _replace_spec(reader: TaskReader, canonical: bytes, run_key: str, registry: 
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
     starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
+    if starts_over and options.reload:
+        _require_reloadable(reader, spec, registry)
+        return [ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)]
     commands: list[Command] = [
         ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
     ]
@@ -780,16 +907,16 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry, *, legacy: bool = 
     """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
     plugin = registry.find_source(spec.source["plugin"])
     source = drop_operational_options(plugin, extract_identity(spec.source))
-    if not (plugin is None or legacy or spec.combine_streams or get_stream_label(spec.source, plugin)):
+    has_own_places = plugin is not None and (
+        not get_stream_label(spec.source, plugin) or all(map(has_placeholder, spec.sink))
+    )
+    if plugin is not None and has_own_places and not (legacy or spec.combine_streams):
         source = {name: value for name, value in source.items() if name not in plugin.stream_filters}
     transforms = [
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
-    sinks = [
-        drop_operational_options(registry.find_plugin("sink", table["plugin"]), extract_identity(table))
-        for table in spec.sink
-    ]
+    sinks = extract_sink_identities(spec, registry)
     combined = legacy or spec.combine_streams
     return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, combined)
 

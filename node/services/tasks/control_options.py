@@ -15,6 +15,8 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     accept_new: bool = False
     streams: list[str] = []
     queue: bool = False
+    # run, replace: read all rows again and update them by key
+    reload: bool = False
     # retry: see `RetryBody`
     strategy: str | None = None
     attempts: int | None = None
@@ -40,3 +42,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     cause: str | None = None
     # run, pause, resume, retry: limits the action to one site
     site: str | None = None
+    # all: the sender accepts the losses
+    confirmed: bool = False
+    # all: change nothing, but refuse as the change would be refused
+    only_checks: bool = False

@@ -97,7 +97,7 @@ class TaskDiffs:
     def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
         self._replicas, self._store, self._registry = replicas, store, registry
 
-    @post("/v1/tasks/{id}/diff", **_CHANGE)
+    @post("/v1/tasks/{id}/diff", destroys=True, **_CHANGE)
     async def start_diff(self, request: web.Request, task: PathTask, key: IdempotencyKey, body: DiffBody) -> DiffResult:
         """Start to compare the task's source with its sinks. Read the result with GET and the `run` of the answer."""
         task_id = await self._replicas.find_task_id(task)
@@ -124,7 +124,7 @@ class TaskDiffs:
             raise
         return respond_json(result)
 
-    @delete("/v1/tasks/{id}/diff", **_CHANGE)
+    @delete("/v1/tasks/{id}/diff", destroys=False, **_CHANGE)
     async def cancel_diff(self, task: PathTask, key: IdempotencyKey) -> DiffResult:
         """Cancel the comparison that was last requested, if it is still running."""
         task_id = await self._replicas.find_task_id(task)

@@ -13,7 +13,14 @@ from node.api.request import decode_task, read_body
 from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
-from node.services.tasks.control import OTHER_IDENTITY, explain_start_over, list_stream_warnings, should_start_over
+from node.services.tasks.control import (
+    OTHER_IDENTITY,
+    explain_start_over,
+    fetch_losses,
+    list_stream_warnings,
+    should_start_over,
+)
+from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.site_commands import require_same_kind
 from node.services.tasks.submit import TaskSubmits
@@ -62,6 +69,7 @@ class TaskEdits:
             effects=effects if changes else [],
             warnings=warnings,
             starts_over=bool(reloads),
+            losses=await fetch_losses(self._replicas, current.id, "replace", ControlOptions(spec=checked.data)),
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:

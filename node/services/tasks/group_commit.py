@@ -30,6 +30,7 @@ class SubmitTerms(NamedTuple):
     roots: tuple[tuple[str, str], ...]
     durability: int | None
     force: bool
+    confirmed: bool = False
 
 
 class StoredTasks(msgspec.Struct):

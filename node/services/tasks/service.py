@@ -83,7 +83,7 @@ class TaskService(Service):
             TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
-            TaskCreator(store),
+            TaskCreator(store, host.registry),
             TaskChanger(store, host.registry, host.health.list_connections),
             SlotSearch(host.core, host.driver.compactor),
             Exporter(host.registry, host.roots, host.quotas.get_policy),

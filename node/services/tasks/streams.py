@@ -53,15 +53,19 @@ class TaskStreams:
 
     @handles
     async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
-        reader = self._store.open_task(call.id)
-        task = describe_with_streams(reader)
-        if position := find_change_position(reader.live_task):
-            return list(_describe_tables(reader, task, position, self._registry))
-        history = defaultdict[str, list[StreamRun]](list)
-        for run in reader.list_runs():
-            for name, stream_run in _split_run(reader, run):
-                history[name].append(stream_run)
-        return [_describe_stream(reader, status, history[status.name]) for status in _list_statuses(reader, task)]
+        return describe_streams(self._store.open_task(call.id), self._registry)
+
+
+def describe_streams(reader: TaskReader, registry: Registry) -> list[StreamDetail]:
+    """Describe the streams of a task. The list is empty before its first run."""
+    task = describe_with_streams(reader)
+    if position := find_change_position(reader.live_task):
+        return list(_describe_tables(reader, task, position, registry))
+    history = defaultdict[str, list[StreamRun]](list)
+    for run in reader.list_runs():
+        for name, stream_run in _split_run(reader, run):
+            history[name].append(stream_run)
+    return [_describe_stream(reader, status, history[status.name]) for status in _list_statuses(reader, task)]
 
 
 def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:

@@ -12,7 +12,7 @@ from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from gossip.versions import TYPED_PROTOCOL
 from node.api.context import Caller
-from node.api.request import GivenKey, decode_task, read_body
+from node.api.request import Confirmed, GivenKey, decode_task, read_body
 from node.api.response import JSON, TOML, respond_json, respond_task
 from node.api.route import post
 from node.api.signature import Param
@@ -21,12 +21,13 @@ from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
-from node.problems import Refused, build_refusal, build_validation_error
+from node.problems import Refused, build_refusal, build_validation_error, require_confirmation
 from node.runtime.quotas import build_quota_error
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions
+from node.services.tasks.losses import TaskLosses
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
@@ -34,9 +35,11 @@ from node.services.tasks.upstream import UpstreamReader
 from node.spec.check import CheckedSpec, SpecCache, SpecChecker
 from node.spec.connections import extract_identity
 from node.spec.effective import cache_checked_spec, decode_spec, to_legacy_form
+from node.spec.endpoints import describe_endpoint
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from node.spec.stream_rules import is_allowed_if_legacy
 from node.spec.versions import find_placeholders, list_new_features
+from plugins.registry import Registry
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, ReplaceSpec, StartRun, Undelete
@@ -65,6 +68,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     durability: int | None
     force: bool
     each: bool = False
+    confirmed: bool = False
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -117,6 +121,7 @@ class TaskSubmits:
         "/v1/tasks",
         answers={201: Task | list[Task], 200: Task | list[Task]},
         problems=(409, 422, 429, 503, 507),
+        destroys=True,
         **TASK_FILE,
     )
     async def create_task(
@@ -127,6 +132,7 @@ class TaskSubmits:
         key: GivenKey = None,
         durability: Durability = None,
         force: Force = False,
+        confirmed: Confirmed = False,
     ) -> web.Response:
         """Create a task. Resubmitting a named task gives 200 and a new run, unless it is incremental and active.
 
@@ -134,7 +140,7 @@ class TaskSubmits:
         one task per sink. Either all of them are created, or none.
         """
         specs, has_sinks = await self._check_submit_body(request, await read_body(request), caller.tenant)
-        submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force)
+        submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
         status = 201 if submitted.created else 200
         headers = {"Idempotency-Key": submitted.key, "X-Collect-Durability": str(submitted.durability)}
         if has_sinks:
@@ -251,21 +257,29 @@ class TaskSubmits:
         return canonical
 
     async def submit_tasks(
-        self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool = False
+        self,
+        specs: Sequence[CheckedSpec],
+        *,
+        key: str | None,
+        durability: int | None,
+        force: bool = False,
+        confirmed: bool = False,
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none.
         """
         if not specs[0].spec.after:
-            return await self._create_tasks(specs, key=key, durability=durability, force=force)
+            return await self._create_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
         async with self.upstream.check_dependencies(specs) as warnings:
-            submitted = await self._create_tasks(specs, key=key, durability=durability, force=force)
+            submitted = await self._create_tasks(
+                specs, key=key, durability=durability, force=force, confirmed=confirmed
+            )
         for task in submitted.tasks:
             task.warnings += warnings
         return submitted
 
     async def _create_tasks(
-        self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool
+        self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
         tenant, canonical = specs[0].tenant, await self.admit_tasks(specs)
         if len(specs) == 1:
@@ -274,7 +288,7 @@ class TaskSubmits:
         region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
-        terms = SubmitTerms(tenant, region, tuple(roots.items()), durability, force)
+        terms = SubmitTerms(tenant, region, tuple(roots.items()), durability, force, confirmed)
         if key is None and len(specs) == 1 and can_join_group(specs[0]):
             self._host.quotas.reserve_tasks(tenant, 1)
             key, answer = await self._groups.join_group(terms, canonical[0])
@@ -303,7 +317,7 @@ class TaskSubmits:
         """Have a replica create the tasks. The quotas get `reserved` tasks back if none was created."""
         call = CreateTasks(
             submissions=groups, tenant=terms.tenant, key=key, origin=self._host.core.me, roots=dict(terms.roots),
-            durability=terms.durability, force=terms.force, each=each,
+            durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed,
         )  # fmt: skip
         try:
             answer = await self._replicas.write(groups[0].slot, call)
@@ -356,8 +370,10 @@ class TaskSubmits:
 class TaskCreator:
     """Answers the calls of `TaskSubmits` for the slots that this node holds."""
 
-    def __init__(self, store: TaskStore) -> None:
-        self._core, self._store = store.core, store
+    def __init__(self, store: TaskStore, registry: Registry) -> None:
+        self._core = store.core
+        self._store = store
+        self._registry = registry
 
     @handles
     async def create_tasks(self, call: CreateTasks) -> StoredTasks:
@@ -469,12 +485,20 @@ class TaskCreator:
             commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1, protocol=self._core.protocol)]
         elif anew or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew), protocol=self._core.protocol))
+        if commands and not call.confirmed:
+            self._require_confirmation(reader, submitted, commands)
         start = StartRun(name_run("submit", reader, key), force=force)
         if submitted.sites is not None and not deleted:
             commands.append(CommandSites("run"))
         # With `after` or `sites`, the request only ends a cancel. The run is left to the upstream tasks or the sites.
         is_left = submitted.after or submitted.sites is not None
         return [*commands, start, AbandonRun(start.run)] if is_left else [*commands, start]
+
+    def _require_confirmation(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> None:
+        """Raise Refused 428 if the submit would replace what this task, or a deleted one of its name, has kept."""
+        places = [describe_endpoint(table) for table in submitted.sink]
+        if any(describe_endpoint(table) in places for table in reader.effective.spec.sink):
+            require_confirmation(TaskLosses(reader, self._registry).list_losses(commands), confirmed=False)
 
 
 def _refuse_conflict(submission: Submission) -> Refused:

@@ -29,7 +29,7 @@ from collect_node.schema.sites import (
     SyncRequest,
     TaskReport,
 )
-from node.calls import NoteAssignedAlert, handles
+from node.calls import CountUndelivered, NoteAssignedAlert, handles
 from node.clock import read_boottime
 from node.problems import Refused
 from node.security.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
@@ -129,6 +129,14 @@ class UpstreamAgent:
                 local.has_new_alert = True
                 with contextlib.suppress(OSError):  # it is reported all the same
                     self._save_state()
+
+    @handles
+    async def _count_undelivered(self, call: CountUndelivered) -> int | None:
+        """Count what a deletion discards. A task that is still assigned is created again, and keeps its buffer."""
+        for task, local in self._state.tasks.items():
+            if local.id == call.id and task in self._state.orphans:
+                return self.forwarder.count_undelivered(task)
+        return 0
 
     def announce_assignments(self) -> None:
         """Tell the forwarder which local task belongs to which assignment."""

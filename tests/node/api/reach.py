@@ -2,8 +2,8 @@
 
 What the walk follows: functions by their names in the module; methods of `self`, of the objects that a handler gets by
 their types, of attributes that a constructor's annotated parameters were put into, of what a function says it returns;
-what a node asks of another with a call. A refusal counts where its status stands as a number. What is caught
-for good is left out.
+what a node asks of another with a call. A refusal counts where its status stands as a number or a constant. What is
+caught for good is left out.
 """
 
 import ast
@@ -102,6 +102,8 @@ class _FunctionWalker:
         match call.func:
             case ast.Name(id="build_refusal" | "build_problem") if call.args:
                 yield from _find_integers(call.args[0])
+                if isinstance(constant := self.names.get(getattr(call.args[0], "id", "")), int):
+                    yield constant
             case ast.Name(id=name):
                 function = self.names.get(name)
                 yield from self._find_handler(function)

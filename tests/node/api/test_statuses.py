@@ -10,6 +10,7 @@ import pytest
 from aiohttp import ClientSession
 
 from collect_node.schema.backup import MAX_HISTORY
+from collect_node.schema.losses import UNCONFIRMED
 from collect_node.schema.sites import DELIVERY_PATH, SYNC_PATH
 from node.api.app import MAX_BODY
 from node.api.openapi import BODY_PROBLEMS, COMMON_PROBLEMS, list_error_statuses
@@ -25,10 +26,12 @@ IMPOSSIBLE_STATUSES = {
     ("reset_state", 413): "only a retry carries dead letters",
     ("discard_dead_letters", 413): "only a retry carries dead letters",
     ("delete_task", 413): "only a retry carries dead letters",
+    ("plan_edit", 412): "its check of the edit names no revision",
+    ("plan_edit", 507): "its check of the edit writes nothing",
 }
 """Statuses that the static analysis reports, but that cannot occur."""
-FORWARDED_STATUSES = {"create_tasks": {429, 503, 507}}
-"""Refusals that a handler gathers first."""
+FORWARDED_STATUSES = {"create_tasks": {428, 429, 503, 507}}
+"""Refusals that a handler gathers first. A batch reports 428 for the line that it concerns."""
 ROUTES_WITHOUT_PARAMETER_CHECK = {"read_openapi", "healthz", "readyz", "read_docs", "read_page", "read_page_file"}
 """They look at no parameter."""
 
@@ -44,6 +47,8 @@ def reached(node: RunningNode) -> StatusFinder:
 @FOR_EACH_ROUTE
 def test_every_reachable_status_is_documented(route: Route, reached: StatusFinder) -> None:
     statuses_reached = {status for status in reached(route) if (route.name, status) not in IMPOSSIBLE_STATUSES}
+    if route.path.startswith(("/v1/tasks", "/v1/tenants/{tenant}/")) and not route.destroys:
+        statuses_reached.discard(UNCONFIRMED)  # all actions on tasks share one handler
     assert statuses_reached <= list_error_statuses(route) | set(route.answers)
 
 

@@ -53,7 +53,7 @@ def test_a_task_runs_after_a_restore_to_before_a_full_refresh(collect: CliRunner
     shutil.copytree(sink, "saved")
     collect.write_rows(name, 5)
     for _ in range(2):
-        collect("submit task.json --force --wait")
+        collect("submit task.json --force --wait --yes")
     collect("backup drill")
     if sinks == "restored":
         shutil.rmtree(sink)

@@ -252,7 +252,7 @@ def test_a_new_table_is_held_back_even_by_a_full_refresh(origin: Origin) -> None
     origin.write_task(streams={"people": {"transform": [{"plugin": "fields", "drop": ["email"]}]}})
     origin.run()
     origin.write_table(build_rows("email"), "shadow")
-    for options in ("", "--full-refresh"):
+    for options in ("", "--full-refresh --yes"):
         assert "the new table 'shadow' is held back" in origin.run(options)
         assert not origin.has_leaked()
     assert "held back" not in origin.run("--accept-new")

@@ -92,7 +92,7 @@ def test_commands_reach_one_site_and_never_wait(collect: Collect, mesh: RunningN
     for line in ("run meters --wait", "retry meters --wait", "watch meters", "wait meters"):
         assert "no run to wait for" in collect(line, USAGE)
     for line in ("run", "run --accept-sink", "run --full-refresh", "retry", "retry --dead-letters", "pause"):
-        assert "requested at one" in collect(f"{line} meters --site one")
+        assert "requested at one" in collect(f"{line} meters --site one --yes")
     mesh.run(one.wait_for_assignment("meters", paused=True, runs=1, accepts=1, generation=1, retries=1, replays=1))
     assert "pausing" in collect("show meters")
     assert "requested at 2 sites" in collect("run meters")
@@ -115,7 +115,7 @@ def test_a_change_that_costs_sites_their_state_is_announced(
         assert "each site keeps its own runs" in collect(line, FAILED)
     assert "no site elbee to replace" in collect("sites add elbee --replace")
     Path("task.json").write_text(json.dumps(task | {"incremental": {"field": "at"}}))
-    assert "collect everything again?" in collect("task apply task.json", USAGE)
+    assert "the next run starts over" in collect("task apply task.json"), "a webhook keeps what it has received"
 
     Path("task.json").write_text(json.dumps(task | {"sites": {"kind": "bouy"}}))
     with monkeypatch.context() as terminal:

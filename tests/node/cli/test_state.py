@@ -38,7 +38,7 @@ def test_a_cursor_is_moved_and_forgotten(mesh: RunningNode, capsys: pytest.Captu
     assert run_and_export(5) == [0, 1, 2, 3, 4, 4]
 
     Path("other.toml").write_text(TASK.replace('"n"', '"m"'))
-    assert 'incremental.field: "n" -> "m"' in collect("apply other.toml", USAGE)
+    assert "moved would start over" in collect("apply other.toml", USAGE)
     assert json.loads(collect("state get moved"))["cursor"] == 4
     collect("state reset moved --yes")
     assert run_and_export(5) == [0, 1, 2, 3, 4]

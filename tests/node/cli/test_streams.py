@@ -156,10 +156,10 @@ def test_changes_and_their_remedies_name_the_stream(shop: Shop) -> None:
     remedy = shop.run(code=PARTLY)["items"]["error"].split("`")[1]
     assert "orders: column note was added" in shop.collect("show NAME")
     assert remedy == f"collect run {shop.name} --full-refresh --stream items"
-    shop.collect(f"{remedy.removeprefix('collect')} --wait")
+    shop.collect(f"{remedy.removeprefix('collect')} --wait --yes")
     assert [row["sku"] for row in shop.select("items")] == ["a"]
     shop.write_task(task + 'streams = {orders.mode = "append", items.skip = true}')
-    (warning,) = (line for line in shop.collect("apply task.toml").splitlines() if "warning" in line)
+    (warning,) = (line for line in shop.collect("apply task.toml --yes").splitlines() if "warning" in line)
     assert "stream 'orders' have changed" in warning
 
 
@@ -169,10 +169,10 @@ def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 300)")
     assert "--full-refresh --stream items" in shop.run(code=PARTLY)["items"]["error"]
     assert "no stream 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)
-    assert count_read(shop.run("--full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 1}
+    assert count_read(shop.run("--yes --full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 1}
     shop.check_tables("orders", "items", "countries")
     assert count_read(shop.run())["items"] == 0
-    assert count_read(shop.run("--full-refresh")) == {"countries": 2, "items": 2, "orders": 3}
+    assert count_read(shop.run("--yes --full-refresh")) == {"countries": 2, "items": 2, "orders": 3}
     shop.check_tables("orders", "items", "countries")
 
 

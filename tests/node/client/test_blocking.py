@@ -22,6 +22,7 @@ from collect_node import (
     ProblemError,
     RunFailed,
     RunResult,
+    Unconfirmed,
     Unreachable,
     WaitTimeout,
 )
@@ -88,9 +89,9 @@ def test_apply_takes_files_and_structs_and_protects_the_cursor(
     assert client.wait(client.apply(str(file))).records == 1
     assert client.run(file).records == 0
     file.write_text(text.replace('"n"', '"m"'))
-    with pytest.raises(InvalidInput, match=r"grows\.lake: after a change of /incremental/field.*reset=True"):
+    with pytest.raises(Unconfirmed, match=r"(?s)grows\.lake would start over.*yes=True"):
         client.apply(file)
-    assert client.apply(file, reset=True)[0].spec["incremental"] == {"field": "m"}
+    assert client.apply(file, yes=True)[0].spec["incremental"] == {"field": "m"}
     (task,) = client.apply(TaskFile(name="struct", source=BENCH["source"], sink=[BENCH["sink"]], priority=7))
     assert task.priority == 7
     for wrong, part in ((BENCH, "no name"), (tmp_path / "absent.toml", "cannot be read"), ({"a": object()}, "hold")):

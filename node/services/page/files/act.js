@@ -1,6 +1,6 @@
 // What the user does: ask first if it cannot be undone, report the result, and show the new state.
 
-import { Problem, amend, post, taskPath } from './api.js';
+import { Problem, amend, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { hasRole } from './role.js';
 import { count, prose } from './show.js';
@@ -86,6 +86,12 @@ export const confirmed = async (question, yes, no = 'Go back') => {
   const content = detail ? h('p.quiet', null, prose(detail)) : null;
   return (await openDialog(title, content, { yes, no, danger: true })) !== null;
 };
+
+onLosses(async (text) => {
+  const sentences = text.split('\n').map((line) => h('p', null, prose(line)));
+  const buttons = { yes: 'Continue', no: 'Go back', danger: true };
+  return (await openDialog('This would destroy data', sentences, buttons)) !== null;
+});
 
 /** Ask for texts. `fields`: [name, label, value]. Resolves to name -> text for those filled in, or to null. */
 export const asked = async (question, yes, fields) => {

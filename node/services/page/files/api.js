@@ -7,6 +7,7 @@ export class Problem extends Error {
     super(told.detail);
     this.status = told.status;
     this.errors = told.errors ?? [];
+    this.losses = told.losses ?? [];
   }
 }
 
@@ -34,9 +35,24 @@ const send = async (method, path, headers, body) => {
   return answer;
 };
 
-export const ask = (method, path, body, type = JSON_TYPE, headers = {}) => {
+let confirmLosses = async () => false;
+
+/** Have `listener` ask the user when the node says that a request would destroy data. It gets the node's sentences. */
+export const onLosses = (listener) => {
+  confirmLosses = listener;
+};
+
+export const ask = async (method, path, body, type = JSON_TYPE, headers = {}) => {
   const session = { 'X-Collect-Session': localStorage.getItem(KEY) ?? '' };
-  return send(method, path, { ...session, ...(body && { 'Content-Type': type }), ...headers }, body);
+  const allHeaders = { ...session, ...(body && { 'Content-Type': type }), ...headers };
+  try {
+    return await send(method, path, allHeaders, body);
+  } catch (error) {
+    if (!error.losses?.length) throw error;
+    const isAccepted = await confirmLosses(error.message);
+    if (!isAccepted) throw new Problem({ status: error.status, detail: 'Nothing was changed.' });
+  }
+  return send(method, `${path}${path.includes('?') ? '&' : '?'}yes=true`, allHeaders, body);
 };
 
 /** Read an answer of this media type as a Blob. */

@@ -1,6 +1,6 @@
 // Corrects, replays, discards and downloads dead letters.
 
-import { confirmed, openDialog, say } from './act.js';
+import { openDialog, say } from './act.js';
 import { Problem, get, getFile, post, remove, taskPath } from './api.js';
 import { h } from './dom.js';
 import { count } from './show.js';
@@ -21,11 +21,9 @@ export async function downloadLetters(task, cause) {
   saveFile(`${task.name ?? task.id}-dead-letters.jsonl`, [await getFile(path, 'application/x-ndjson')]);
 }
 
-/** Ask, and then delete the dead letters with this `cause` or these `ids`, or else all. */
+/** Delete the dead letters with this `cause` or these `ids`, or else all. The node has the user asked first. */
 export async function discardLetters(task, { cause, ids, count: total }) {
   const subject = count(total, 'dead letter');
-  const question = `Discard ${subject}? What you discard is never stored in the destination. This cannot be undone.`;
-  if (!(await confirmed(question, `Discard ${subject}`, 'Keep'))) return;
   const query = (ids && `?ids=${ids}`) || (cause && `?cause=${cause}`) || '';
   await remove(taskPath(task.id, `dead-letters${query}`));
   say(`${subject} discarded.`);

@@ -55,7 +55,7 @@ async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, mo
         async with AsyncClient([node.url]) as client:
             await configure_alerts(client, {"wait": 0, "resolve_after": 0})
             await wait_for_alert(client, "1 dead letter")
-            assert (await client.discard_dead_letters(task.id)).dead_letters == 0
+            assert (await client.discard_dead_letters(task.id, yes=True)).dead_letters == 0
 
             async def is_healthy() -> bool:
                 return not (await client.get_cluster()).warnings

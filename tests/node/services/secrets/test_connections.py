@@ -66,7 +66,7 @@ async def run_once(client: AsyncClient, source: dict[str, Any], sink: dict[str, 
 
 
 async def run_again(client: AsyncClient, task: Task, **options: Any) -> Task:
-    started = await client.request("POST", f"/v1/tasks/{task.id}/run", Task, json=options)
+    started = await client.request("POST", f"/v1/tasks/{task.id}/run?yes=true", Task, json=options)
 
     async def find_end() -> Task | None:
         now = await client.get_task(started.id)

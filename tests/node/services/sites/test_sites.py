@@ -188,9 +188,9 @@ async def test_commands_reach_all_sites_or_one(client: AsyncClient) -> None:
     await client.control_task("orders", "pause")
     await client.control_task("orders", "resume", site="two")
     await client.control_task("orders", "run")
-    await client.control_task("orders", "run", {"full_refresh": True}, site="one")
-    await client.control_task("orders", "run", {"full_refresh": True, "streams": ["a*"]})
-    await client.control_task("orders", "run", {"accept_sink": True}, site="two")
+    await client.control_task("orders", "run", {"full_refresh": True}, site="one", yes=True)
+    await client.control_task("orders", "run", {"full_refresh": True, "streams": ["a*"]}, yes=True)
+    await client.control_task("orders", "run", {"accept_sink": True}, site="two", yes=True)
     await client.control_task("orders", "retry", site="one")
     await client.control_task("orders", "retry", {"dead_letters": True})
     common: dict[str, Any] = {"runs": 1, "replays": 1, "stream_refreshes": {"a*": 1}}
@@ -293,9 +293,9 @@ async def test_what_needs_the_source_is_refused(client: AsyncClient) -> None:
     for request in (
         client.try_task(spec),
         client.start_diff("far"),
-        client.reset_state("far"),
+        client.reset_state("far", yes=True),
         client.backfill_task("far", 1, 2),
-        client.discard_dead_letters("far"),
+        client.discard_dead_letters("far", yes=True),
         client.submit_task(local | {"after": ["far"]}),
         client.replace_task("far", local | {"name": "far"}),
     ):

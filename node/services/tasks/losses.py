@@ -1,0 +1,224 @@
+"""Decides what a change of a task would destroy.
+
+The decision looks at the commands that an action writes, and not at the action. So an edit, a full refresh, a reset and
+a repeated submit are treated alike: each makes streams start over, and the next run then replaces their copies.
+
+Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror with
+`on_delete = "delete"` do. All other copies keep rows that the source may no longer have.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from collect_node.plugin import AppendSink, Source
+from collect_node.schema.losses import Loss
+from collect_node.schema.sites import Site
+from collect_node.schema.spec import PluginTable, TaskSpec
+from collect_node.schema.tasks import StreamDetail
+from collect_node.site_status import list_backlog_losses
+from node.core.task_view import TaskReader
+from node.execution.change_rules import choose_change_modes
+from node.execution.sink_check import is_replaced_on_accept, reports_other_writer
+from node.services.tasks.streams import describe_streams
+from node.spec import streams
+from node.spec.effective import decode_spec
+from node.spec.endpoints import describe_endpoint
+from plugins.registry import Registry
+from state import merge
+from state.commands import Command, CommandSites, Delete, ReplaceSpec, StartRun
+
+
+class TaskLosses:
+    """Compares a task, as it is before a change, with the commands of that change."""
+
+    def __init__(self, reader: TaskReader, registry: Registry) -> None:
+        self._reader = reader
+        self._registry = registry
+        self._spec = reader.effective.spec
+        self._source = registry.find_source(self._spec.source["plugin"]) or Source
+        self._name = reader.group.name or str(reader.id)
+
+    def list_losses(self, commands: Sequence[Command], sites: Sequence[Site] = ()) -> list[Loss]:
+        """List what the commands would destroy. `sites`: those that run the task now."""
+        if any(isinstance(command, Delete) for command in commands):
+            return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
+        specs = [decode_spec(command.spec) for command in commands if isinstance(command, ReplaceSpec)]
+        after = specs[-1] if specs else self._spec
+        leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
+        return [*self._list_copy_losses(commands, after), *list_backlog_losses(leaving, {str(self._reader.id)})]
+
+    def list_letter_losses(self, count: int | None) -> list[Loss]:
+        """Describe the deletion of `count` dead letters, or of all."""
+        if count is None:
+            count = len(merge.collect_letter_ids(self._reader.facts))
+        effect = f"dead letters of {self._name} would be deleted, and their records would never be delivered"
+        return [Loss(effect=effect, rows=count)] if count else []
+
+    def list_buffer_losses(self, count: int | None) -> list[Loss]:
+        """Describe the deletion of `count` undelivered records at a site. None: their number is unknown."""
+        effect = f"the undelivered records of {self._name} would be discarded, and never reach the main mesh"
+        return [] if count == 0 else [Loss(effect=effect, rows=count)]
+
+    def explain_reload_obstacle(self, after: TaskSpec) -> str:
+        """Say why the task cannot read all rows again and update them by key, with the spec `after`. "" if it can."""
+        before = self._spec
+        if before.sites is not None or self._source.captures_changes or before.mode == "range":
+            return "a task with sites, a range or change data capture cannot do that"
+        if not self._source.replayable:
+            return "its source gives each record only once"
+        if _extract_layout(before, self._registry) != _extract_layout(after, self._registry):
+            return "the sink, the mode, the cursor field, the selected table or [streams] would change too"
+        for stream in self._list_streams():
+            modes = {self._get_write_mode(stream, index) for index in range(len(before.sink))}
+            if "append" in modes:
+                return f"{stream.name or 'the sink'} has no key, so its rows would be stored twice"
+        return ""
+
+    def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec) -> Iterator[Loss]:
+        patterns = self._list_restarted_patterns(commands, after)
+        takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
+        if not (patterns or takes_over) or not self._list_replaceable_sinks():
+            return
+        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns)
+        restarted = [
+            stream
+            for stream in known
+            if any(streams.matches_stream(pattern, stream.name) for pattern in patterns)
+            and _is_selected(stream.name, after, self._source)
+        ]
+        if kept := [stream for stream in restarted if self._has_rows(stream) and self._keeps_old_rows(stream)]:
+            yield Loss(
+                effect=f"{self._name} would start over and replace its copy, with any rows that the source no longer "
+                "has or that others wrote",
+                tables=self._name_tables(kept),
+                rows=self._count_rows(kept),
+                alternative=self._offer_reload(after),
+            )
+        if takes_over and self._spec.sites is None:
+            foreign = [
+                stream
+                for stream in known
+                if stream not in kept and self._is_taken_over(stream, restarts=stream in restarted)
+            ]
+            if foreign:
+                effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
+                yield Loss(effect=effect, tables=self._name_tables(foreign))
+
+    def _offer_reload(self, after: TaskSpec) -> str | None:
+        if self._reader.desired.deleted or self.explain_reload_obstacle(after):
+            return None
+        is_same = (after.source, after.transform) == (self._spec.source, self._spec.transform)
+        command = f"collect run {self._name} --reload" if is_same else "collect task apply FILE --reload"
+        return f"`{command}` reads all rows again and updates them by key, which keeps the others"
+
+    def _list_restarted_patterns(self, commands: Sequence[Command], after: TaskSpec) -> list[str]:
+        """List the names or patterns of the streams that would start over."""
+        patterns = streams.list_changed_rules(self._spec, after, self._registry)
+        for command in commands:
+            match command:
+                case ReplaceSpec() if command.generation:
+                    return ["*"]
+                case CommandSites(action="refresh"):
+                    return ["*"]
+                case StartRun() | CommandSites():
+                    patterns += command.streams
+        return patterns
+
+    def _list_streams(self) -> list[StreamDetail]:
+        """List the streams whose copies a run would write. Before its first run, the whole task is one stream."""
+        described = describe_streams(self._reader, self._registry)
+        known = [stream for stream in described if stream.state not in ("missing", "dropped")]
+        return known if described else [StreamDetail(name="", state="pending", mode=self._get_task_mode())]
+
+    def _list_site_streams(self, patterns: Sequence[str]) -> list[StreamDetail]:
+        """Only the sites know the streams, so each pattern and each table of `[streams]` stands for one."""
+        names = dict.fromkeys(["" if pattern == "*" else pattern for pattern in patterns] + [*self._spec.streams])
+        described = []
+        for name in names:
+            rule = streams.merge_stream_rules(self._spec, name)
+            modes = ["upsert"] if rule.key else []
+            if rule.mode in ("append", "upsert"):
+                modes = [rule.mode]
+            described.append(StreamDetail(name=name, state="pending", mode=self._get_task_mode(), write_modes=modes))
+        return described
+
+    def _get_task_mode(self) -> str:
+        return "changes" if self._source.captures_changes else self._spec.mode
+
+    def _list_replaceable_sinks(self) -> list[int]:
+        """List the indexes of the sinks. A queue, a webhook or a program never takes records back."""
+        plugins = [self._registry.find_plugin("sink", table["plugin"]) for table in self._spec.sink]
+        return [index for index, plugin in enumerate(plugins) if not (plugin and issubclass(plugin, AppendSink))]
+
+    def _get_write_mode(self, stream: StreamDetail, index: int) -> str:
+        if index < len(stream.write_modes):
+            return stream.write_modes[index]
+        spec = choose_change_modes(self._spec, self._registry) if stream.mode == "changes" else self._spec
+        return str(spec.sink[index].get("mode") or ("replace" if stream.mode == "full" else "append"))
+
+    def _keeps_old_rows(self, stream: StreamDetail) -> bool:
+        """Check whether a copy of the stream keeps rows that were deleted in the source, and a restart drops them."""
+        for index in self._list_replaceable_sinks():
+            mode = self._get_write_mode(stream, index)
+            if stream.mode not in ("full", "changes"):
+                return True
+            if mode == "upsert" and not _follows_deletes(self._spec.sink[index]):
+                return True
+            if mode == "append" and stream.mode == "full":  # a history of changes is never replaced
+                return True
+        return False
+
+    def _has_rows(self, stream: StreamDetail) -> bool:
+        """Check whether the task may have written the stream. The last run may not be the one that did."""
+        reader = self._reader
+        if stream.copied_at or self._spec.sites is not None or reader.facts.summaries or reader.desired.deleted:
+            return True
+        return any(run.records.written or run.state in ("running", "succeeded") for run in reader.list_runs())
+
+    def _is_taken_over(self, stream: StreamDetail, *, restarts: bool) -> bool:
+        """Check whether a run that accepts the sink as it is may replace rows that the task has not written."""
+        error = stream.error or ""
+        if not restarts:
+            is_new = stream.mode == "full" and self._reader.describe_task().run is None
+            return is_new or is_replaced_on_accept(error)
+        if stream.mode == "changes":
+            return reports_other_writer(self._reader.describe_task().last_error or "")
+        return reports_other_writer(error) or not self._has_rows(stream)
+
+    def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:
+        """Count the rows of the copies. The runs tell that only if all of them are listed, and have only appended."""
+        reader = self._reader
+        if reader.facts.summaries or self._spec.sites is not None or reader.live_task.run is not None:
+            return None
+        if any(stream.mode in ("full", "changes") or self._get_write_mode(stream, 0) != "append" for stream in kept):
+            return None
+        return sum(stream.rows or 0 for stream in kept) or None
+
+    def _name_tables(self, chosen: Sequence[StreamDetail]) -> tuple[str, ...]:
+        sinks = [describe_endpoint(self._spec.sink[index]) for index in self._list_replaceable_sinks()]
+        whole = [" of ".join(filter(None, (sink.objects, sink.place))) or sink.system for sink in sinks]
+        return tuple(name for stream in chosen for name in ([stream.name] if stream.name else whole))
+
+
+def _follows_deletes(sink: PluginTable) -> bool:
+    return sink.get("on_delete", sink.get("gone")) == "delete"  # a stored spec may have the old spelling
+
+
+def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:
+    """Check whether a task still reads a stream. The copy of a table that was taken out of the task stays."""
+    if not name or streams.is_stream_pattern(name):
+        return True
+    wanted, excluded = streams.list_stream_filters(spec.source, source)
+    is_wanted = not wanted or any(streams.matches_stream(pattern, name) for pattern in wanted)
+    return is_wanted and not any(streams.matches_stream(pattern, name) for pattern in excluded)
+
+
+def _extract_layout(spec: TaskSpec, registry: Registry) -> object:
+    """Return the parts of a spec that decide where rows are stored, and by which key and cursor."""
+    source = registry.find_source(spec.source["plugin"]) or Source
+    label = streams.get_stream_label(spec.source, source)
+    rules = {name: msgspec.structs.replace(rule, skip=None) for name, rule in spec.streams.items()}
+    field = spec.incremental and spec.incremental.field
+    sinks = streams.extract_sink_identities(spec, registry)
+    return spec.source["plugin"], label, sinks, spec.mode, field, rules, spec.combine_streams

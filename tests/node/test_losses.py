@@ -1,0 +1,263 @@
+"""Nothing is destroyed unasked: what asks, what does not, and that every route and command says which it is."""
+
+import inspect
+import pkgutil
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from collect_node import Client, ProblemError, RunFailed, Unconfirmed
+from collect_node.plugin import Plugin
+from collect_node.schema.losses import describe_losses
+from collect_node.schema.sites import Site, SiteTask
+from collect_node.site_status import list_backlog_losses
+from node.cli.app import run_command
+from node.cli.commands import COMMANDS, EFFECTS
+from node.spec.effective import drop_operational_options
+from node.spec.toml import format_task_file
+from plugins.registry import Registry
+from tests.node.running import RunningNode, node
+from tui.view import ControlCommand
+from tui.watcher import MeshWatcher
+
+__all__ = ["node"]
+INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
+EDIT: dict[str, Any] = {"transform": [{"plugin": "fields", "set": {"note": "edited"}}]}
+
+
+class Shop:
+    """A source with the rows 1 to 3 in two tables, and tasks that copy it into another database."""
+
+    def __init__(self, node: RunningNode, name: str) -> None:
+        self.client = Client(node.url)
+        self.name = name
+        self._root = node.root
+        for table in ("a", "b"):
+            self.change(f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, v TEXT)")
+            self.change(f"INSERT INTO {table} VALUES (1, 'old'), (2, 'old'), (3, 'old')")
+
+    def change(self, statement: str) -> None:
+        with closing(sqlite3.connect(self._root / f"{self.name}.db")) as db, db:
+            db.execute(statement)
+
+    def read_copy(self) -> list[tuple[int, str]]:
+        with closing(sqlite3.connect(self._root / f"{self.name}-copy.db")) as db:
+            return db.execute("SELECT id, v FROM a ORDER BY id").fetchall()
+
+    def build_spec(self, *, several: bool = False, **sink: Any) -> dict[str, Any]:
+        tables = {"schema": "main"} if several else {"table": "a"}
+        return {
+            "name": self.name,
+            "source": {"plugin": "sql", "path": f"{self.name}.db", **tables},
+            "sink": {"plugin": "sql", "path": f"{self.name}-copy.db", "table": "{stream}", **sink},
+        }
+
+    def copy_and_purge(self, spec: dict[str, Any]) -> None:
+        """Run the task. Then the source loses row 1, and changes row 2 without moving the cursor."""
+        self.client.run(spec)
+        self.change("DELETE FROM a WHERE id = 1")
+        self.change("UPDATE a SET v = 'new' WHERE id = 2")
+
+
+@pytest.fixture
+def shop(node: RunningNode, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Shop:
+    monkeypatch.setenv("COLLECT_URL", node.url)
+    return Shop(node, "".join(letter for letter in request.node.name.lower() if letter.isalnum())[-50:])
+
+
+def test_every_route_that_changes_something_declares_whether_it_destroys(shop: Shop) -> None:
+    for path, operations in shop.client.get_openapi()["paths"].items():
+        for method, operation in operations.items():
+            if method != "get":
+                assert "x-destroys" in operation, f"give {method} {path} the keyword destroys"
+                has_yes = any(parameter["name"] == "yes" for parameter in operation["parameters"])
+                assert has_yes or not operation["x-destroys"], f"{method} {path} needs an argument `Confirmed`"
+
+
+def test_every_command_declares_its_effect() -> None:
+    assert sorted(name for names in EFFECTS.values() for name in names) == sorted(COMMANDS)
+    for name in EFFECTS["destroys"]:
+        parameters = inspect.signature(pkgutil.resolve_name(f"node.cli.{COMMANDS[name]}")).parameters
+        assert {"yes", "selection"} & parameters.keys(), f"`collect {name}` needs --yes"
+
+
+def list_plugins() -> Iterator[type[Plugin]]:
+    for group in ("collect_node.sources", "collect_node.sinks", "collect_node.transforms"):
+        points = [point for point in entry_points(group=group) if point.module.startswith("plugins.")]
+        assert points
+        yield from (point.load() for point in points)
+
+
+def test_every_option_declares_its_kind() -> None:
+    wrong = {}
+    for plugin in list_plugins():
+        names = {field.encode_name for field in msgspec.structs.fields(plugin.Options)}
+        undeclared = names - (plugin.operational_options ^ plugin.defining_options)
+        secrets = plugin.defining_options & {"password", "timeout", "tls", "auth", "headers", "batch_size"}
+        if undeclared or secrets:
+            wrong[plugin.__name__] = undeclared | secrets
+    assert not wrong, "name each in either operational_options or defining_options"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_same"),
+    [
+        ({"url": "postgresql://a@h/d"}, {"url": "postgresql://b@h/d?sslmode=require", "tls": "on"}, True),
+        ({"url": "postgresql://a@h/d"}, {"url": "postgresql://a@h/e"}, False),
+        ({"url": "postgresql://a@h"}, {"url": "postgresql://b@h"}, False),
+        ({"url": "mysql://a@h/d?socket=/x"}, {"url": "mysql://a@h/d?socket=/y"}, False),
+        ({"path": "s3://b/x"}, {"path": "s3://b/x", "s3": {"access_key": "K", "region": "eu"}}, True),
+        ({"path": "s3://b/x"}, {"path": "s3://b/x", "s3": {"endpoint": "http://other"}}, False),
+    ],
+)
+def test_only_the_place_of_the_data_identifies_a_sink(
+    before: dict[str, Any], after: dict[str, Any], *, is_same: bool
+) -> None:
+    plugin = Registry.from_entry_points().get_sink("sql" if "url" in before else "parquet")
+    assert (drop_operational_options(plugin, before) == drop_operational_options(plugin, after)) is is_same
+
+
+@pytest.mark.parametrize("more", [INCREMENTAL, {}], ids=["incremental", "upsert"])
+def test_no_route_drops_kept_rows_unasked(shop: Shop, more: dict[str, Any]) -> None:
+    client = shop.client
+    spec = shop.build_spec(mode="upsert", key=["id"]) | more
+    shop.copy_and_purge(spec)
+    task = client.get_task(shop.name)
+    attempts: list[Callable[[], object]] = [
+        lambda: client.start_run(shop.name, full_refresh=True),
+        lambda: client.control_tasks("run", {"full_refresh": True}, name=shop.name),
+        lambda: client.replace_task(shop.name, spec | EDIT),
+        lambda: client.apply(spec | EDIT),
+    ]
+    if more:
+        attempts += [lambda: client.reset_state(shop.name), lambda: client.submit(spec, force=True)]
+    for attempt in attempts:
+        with pytest.raises(Unconfirmed, match=r"would start over.*-copy\.db: an unknown number of rows.*--reload"):
+            attempt()
+    assert client.get_task(shop.name).revision == task.revision
+    client.run(spec | {"sink": {**spec["sink"], "timeout": 1200}})
+    assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+    client.run(shop.name, full_refresh=True, yes=True)
+    if more:
+        assert shop.read_copy() == [(2, "new"), (3, "old")]
+
+
+def test_a_deleted_task_that_is_submitted_again_asks_before_it_replaces_its_rows(shop: Shop) -> None:
+    spec = shop.build_spec() | INCREMENTAL
+    shop.copy_and_purge(spec)
+    shop.client.delete_task(shop.name)
+    with pytest.raises(Unconfirmed):
+        shop.client.submit(spec)
+    shop.client.wait(shop.client.submit(spec, yes=True))
+    assert shop.read_copy() == [(2, "new"), (3, "old")]
+
+
+@pytest.mark.parametrize("several", [False, True])
+@pytest.mark.parametrize("edit", [{}, EDIT], ids=["run", "edit"])
+def test_a_reload_updates_by_key_and_keeps_other_rows(shop: Shop, edit: dict[str, Any], *, several: bool) -> None:
+    spec = shop.build_spec(several=several) | INCREMENTAL
+    shop.copy_and_purge(spec)
+    if edit:
+        shop.client.apply(spec | edit, reload=True)
+    shop.client.run(shop.name, reload=not edit)
+    assert shop.read_copy() == [(1, "old"), (2, "new"), (3, "old")]
+    shop.change("UPDATE a SET v = 'unseen' WHERE id = 2")
+    shop.client.run(shop.name)
+    assert (2, "new") in shop.read_copy(), "the run after the reload continues from the cursor"
+
+
+def test_appended_rows_are_counted_and_cannot_be_reloaded(shop: Shop) -> None:
+    shop.copy_and_purge(shop.build_spec(mode="append") | INCREMENTAL)
+    with pytest.raises(Unconfirmed) as refusal:
+        shop.client.reset_state(shop.name)
+    assert [(loss.rows, loss.alternative) for loss in refusal.value.losses] == [(3, None)]
+    with pytest.raises(ProblemError, match="stored twice"):
+        shop.client.run(shop.name, reload=True)
+
+
+def test_only_the_edited_table_is_named_and_a_removed_one_asks_nothing(shop: Shop) -> None:
+    spec = shop.build_spec(several=True) | INCREMENTAL
+    shop.copy_and_purge(spec)
+    edited = spec | {"streams": {"b": EDIT}}
+    assert [loss.tables for loss in shop.client.plan_edit(shop.name, edited).losses] == [("b",)]
+    shop.client.run(edited, yes=True)
+    shop.client.run(spec | {"source": {**spec["source"], "exclude": ["b"]}})
+    assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("sink", [{}, {"mode": "upsert", "key": ["id"], "on_delete": "delete"}], ids=["full", "mirror"])
+def test_a_copy_that_equals_its_source_asks_nothing(shop: Shop, sink: dict[str, Any]) -> None:
+    spec = shop.build_spec(**sink)
+    shop.copy_and_purge(spec)
+    shop.client.run(shop.name, full_refresh=True)
+    shop.client.run(spec | EDIT)
+    assert shop.read_copy() == [(2, "new"), (3, "old")]
+
+
+def test_taking_over_the_sink_of_another_mesh_asks(shop: Shop, node: RunningNode, tmp_path: Path) -> None:
+    spec = shop.build_spec()
+    shop.client.run(spec)
+    with closing(RunningNode(tmp_path, "other")) as other:
+        for file in node.root.glob(f"{shop.name}*"):
+            (other.root / file.name).write_bytes(file.read_bytes())
+        client = Client(other.url)
+        with pytest.raises(RunFailed, match="another task"):
+            client.run(spec)
+        for arguments in ({"full_refresh": True}, {"accept_sink": True}):
+            with pytest.raises(Unconfirmed, match="rows that others wrote"):
+                client.control_task(shop.name, "run", arguments)
+
+
+def test_a_terminal_asks_and_a_script_needs_yes(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec = shop.build_spec() | INCREMENTAL
+    shop.copy_and_purge(spec)
+    (file := tmp_path / "task.toml").write_text(format_task_file(spec | EDIT))
+    refresh = ["run", shop.name, "--full-refresh", "--wait"]
+    for command in (refresh, ["task", "apply", str(file)], ["state", "reset", shop.name]):
+        assert run_command(command) == 2
+        errors = capsys.readouterr().err
+        assert "would start over" in errors
+        assert "add --yes" in errors
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    for answer, code, ids in (("n", 1, [1, 2, 3]), ("y", 0, [2, 3])):
+        monkeypatch.setattr("builtins.input", lambda _, answer=answer: answer)
+        assert run_command(refresh) == code
+        assert [row[0] for row in shop.read_copy()] == ids
+
+
+async def test_dead_letters_are_not_deleted_unasked(shop: Shop, node: RunningNode) -> None:
+    (node.root / "broken.jsonl").write_text('{"id": 1}\nnot json\n')
+    spec = shop.build_spec() | {"source": {"plugin": "jsonl", "path": "broken.jsonl", "stream": "a"}}
+    assert shop.client.run(spec, check=False).dead_letters == 1
+    for attempt in (
+        lambda: shop.client.discard_dead_letters(shop.name),
+        lambda: shop.client.control_tasks("delete", name=shop.name),
+        lambda: shop.client.erase_records("id", ["1"], task=shop.name),
+    ):
+        with pytest.raises(Unconfirmed, match="dead letters"):
+            attempt()
+    async with Client(node.url) as client:
+        watcher = MeshWatcher(client, lambda: 0.0)
+        _, waiting = await watcher.send_command(ControlCommand("delete", (shop.name,)))
+        assert waiting is not None
+        assert "never be delivered (1 row)" in waiting.losses
+        assert await watcher.send_command(waiting) == (f"{shop.name}: deleted", None)
+
+
+def test_a_site_counts_if_it_has_a_backlog_or_is_out_of_reach() -> None:
+    def describe(backlog: int, **fields: Any) -> str:
+        tasks = [SiteTask(site="s", task=name, name=name, backlog_records=backlog) for name in ("t", "other")]
+        return describe_losses(list_backlog_losses([Site(name="s", tasks=tasks, **fields)], {"t"}))
+
+    assert describe(0, state="online", last_seen="now") == describe(0, state="invited") == ""
+    assert "(50 rows)" in describe(50, state="online", last_seen="now")
+    assert "(an unknown number of rows)" in describe(0, state="offline", last_seen="then")
+    assert "other" not in describe(50, state="online", last_seen="now")
