@@ -433,18 +433,24 @@ class AsyncClient(Connection):
         streams: Iterable[str] = (),
         rate: str | float | None = None,
         tenant: str | None = None,
+        yes: bool = False,
         on_progress: Callable[[DiffResult], object] | None = None,
     ) -> DiffResult:
         """Compare the source of a task with its sinks, and return the result, as `collect diff` does.
 
         If another comparison of the task is running, the call waits for its end first. `on_progress` is called with the
         result so far, about twice a second. See `start_diff` for the other arguments.
+
+        Raises:
+            Unconfirmed: A repair would destroy data, and `yes` is not set. The streams that it concerns are unchanged.
+
         """
+        streams = _list_strings(streams)
         await self._learn_nodes()
         while True:
             try:
                 started = await self.start_diff(
-                    ref, quick=quick, repair=repair, streams=streams, rate=rate, tenant=tenant
+                    ref, quick=quick, repair=repair, streams=streams, rate=rate, tenant=tenant, yes=yes
                 )
                 break
             except ProblemError as error:
@@ -456,6 +462,8 @@ class AsyncClient(Connection):
             while (result := (await anext(answers))[0]).state == "running":
                 if on_progress is not None:
                     on_progress(result)
+        if repair and (losses := result.list_losses()):
+            raise Unconfirmed.from_losses(losses)
         return result
 
     async def start_diff(
@@ -467,6 +475,7 @@ class AsyncClient(Connection):
         streams: Iterable[str] = (),
         rate: str | float | None = None,
         tenant: str | None = None,
+        yes: bool = False,
     ) -> DiffResult:
         """Start a comparison, and return without waiting for it. Pass its `run` to `get_diff`.
 
@@ -477,10 +486,13 @@ class AsyncClient(Connection):
             streams: Compare only these tables. Wildcards are allowed.
             rate: The most rows to read from the source, such as "50000/s".
             tenant: The tenant of the task.
+            yes: Repair even if that destroys data, for example because another task has taken the sink over.
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate}
-        return await self._change("POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body)
+        return await self._change(
+            "POST", DiffResult, "tasks", ref, "diff", tenant=tenant, json=body, query={"yes": yes}
+        )
 
     async def get_diff(
         self, ref: str, *, run: str | None = None, summary: bool = False, tenant: str | None = None

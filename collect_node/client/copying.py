@@ -39,6 +39,7 @@ def copy(
     keep_slot: bool = False,
     full_refresh: bool = False,
     accept_new: bool = False,
+    reload: bool = False,
     save: Address | None = None,
     yes: bool = False,
     timeout: float | None = None,
@@ -69,8 +70,9 @@ def copy(
         keep_slot: With `follow`, keep the replication slot, so that the next call continues.
         full_refresh: Start from the beginning, and replace the earlier copy.
         accept_new: Copy the new tables and columns that a mask holds back.
+        reload: Load all rows again by key, and keep the other rows of the copy.
         save: Copy nothing, but write this task file for a mesh.
-        yes: Replace data that this copy did not write.
+        yes: Replace data that this copy did not write, and drop rows that the source may no longer have.
         timeout: Stop the copy after this many seconds.
         check: With False, a failed or partial result is returned, instead of raising CopyFailed.
         progress: Let the command write to standard error, where it draws progress bars if that is a terminal.
@@ -93,6 +95,7 @@ def copy(
     words += [
         *["--full-refresh"] * full_refresh,
         *["--accept-new"] * accept_new,
+        *["--reload"] * reload,
         *["--yes"] * yes,
         *["--follow"] * follow,
         *["--keep-slot"] * keep_slot,

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from collect_node.schema.copy import CopyResult
+from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.results import RunResult
 from collect_node.schema.tasks import Problem
 
@@ -70,6 +71,13 @@ class Unconfirmed(ProblemError):
         self.losses = problem.losses
         self.remedy = "pass yes=True to accept this"
         self.args = (f"{problem.detail}\nNothing was changed; {self.remedy}",)
+
+    @classmethod
+    def from_losses(cls, losses: list[Loss]) -> "Unconfirmed":
+        """Build the error for losses that a node has found only after it accepted the request."""
+        detail = describe_losses(losses)
+        kind = "urn:collect-node:problem:unconfirmed"
+        return cls(Problem(type=kind, title="Confirmation required", status=UNCONFIRMED, detail=detail, losses=losses))
 
 
 class Unreachable(ClientError):

@@ -22,7 +22,15 @@ from msgspec.structs import replace
 
 from collect_node.plugin.changes import ChangeContext, ChangePreview, SlotSize
 from collect_node.plugin.context import PluginContext, Roots
-from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, StoredCopy
+from collect_node.plugin.copies import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    CopyContext,
+    Repair,
+    RowSelection,
+    StoredCopy,
+    digest_rows,
+)
 from collect_node.plugin.data import (
     Batch,
     Checkpoint,
@@ -137,6 +145,8 @@ class Source(Plugin[OptionsT]):
             "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
             they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
         captures_changes: It follows the log of a database, and its batches are those of the module `changes`.
+        reads_tables: It reads a database, which reports a failure as an error. So a result without rows is really
+            empty, and may replace earlier rows. For other sources that needs `expect.records = 0`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
         compares_runs: Each run reads everything and compares it with the last, as a crawl does. So a full task has a
             state too, and every stream can be incremental. Set `tracks_changes` as well.
@@ -168,6 +178,7 @@ class Source(Plugin[OptionsT]):
     deterministic: ClassVar[bool] = True
     resumes_last_run: ClassVar[bool] = False
     captures_changes: ClassVar[bool] = False
+    reads_tables: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
     compares_runs: ClassVar[bool] = False
     deduplicates_overlap: ClassVar[bool] = False
@@ -548,6 +559,19 @@ class Sink(Plugin[OptionsT]):
     async def read_content(self, task: str) -> SinkContent:
         """Describe what the destination holds, without changing it. `collect copy` asks before it replaces records."""
         return SinkContent(history=await self.read_history(task) if self.verifiable else SinkHistory())
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:
+        """Return a short text that changes whenever rows of the destination are added, updated or deleted; "" for none.
+
+        `collect copy` stores it after a full run, and asks before it replaces rows whose fingerprint has changed.
+        `previous`: the stored one, or "". Return it if the rows are the same, but are stored differently by now.
+        Default: a digest of all rows of `read_copy`. Override it if the system has a cheaper way.
+        """
+        if type(self).read_copy is Sink.read_copy:
+            return ""
+        copy = CopyContext(task=task)
+        await self.describe_copy(copy)
+        return str(sum([digest_rows([batch]) async for batch in self.read_copy(copy, RowSelection())]))
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         """Describe the copy of a stream, for `collect diff`; see the module `copies`. Called without `open`.

@@ -1,8 +1,11 @@
 """The comparison of a task's source with its sinks, as the API returns it."""
 
+from collections.abc import Collection
 from typing import Any, Literal
 
 import msgspec
+
+from collect_node.schema.losses import Loss
 
 DiffState = Literal["running", "equal", "repaired", "different", "incomplete"]
 
@@ -35,6 +38,7 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     - `rejected`: rows that cannot be read or transformed, so that a run makes them dead letters.
     - `differences`: the rows that differ, up to a limit. `truncated` says that there are more.
     - `error`: why the stream, or a part of it, was not compared.
+    - `losses`: what a repair would destroy. The stream is then repaired only with a confirmation.
     """
 
     name: str = ""
@@ -57,6 +61,7 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     error: str | None = None
     superseded: int = 0
     examples: list[RowDifference] = []
+    losses: list[Loss] = []
 
     @property
     def remaining(self) -> int:
@@ -87,6 +92,11 @@ class DiffResult(msgspec.Struct, kw_only=True):
     rows: int = 0
     streams: list[StreamDiff] = []
     error: str | None = None
+
+    def list_losses(self, streams: Collection[str] | None = None) -> list[Loss]:
+        """List what a repair of the remaining differences would destroy. `streams`: their names; by default all."""
+        selected = (stream for stream in self.streams if streams is None or stream.name in streams)
+        return [loss for stream in selected if stream.remaining for loss in stream.losses]
 
 
 def describe_stream_diff(stream: StreamDiff) -> str:

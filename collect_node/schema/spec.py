@@ -199,8 +199,8 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     records: Annotated[
         Annotated[int, Meta(ge=0)] | None,
         about(
-            "The minimum number of records. A run with fewer fails, and the earlier result stays. `0` allows an empty "
-            "result. Without this key, a full run may be empty only if nothing is published yet.",
+            "The minimum number of records. A run with fewer fails, and the earlier result stays. Without this key, an "
+            "empty file or response never replaces earlier rows; `0` allows that.",
             1000,
         ),
     ] = None

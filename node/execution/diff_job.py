@@ -17,12 +17,14 @@ from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.copies import RowSelection
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
+from collect_node.schema.losses import Loss
 from node.core.protocol.jobs import JobCounts, JobReport
 from node.execution.diff_recheck import RowChecker, count_kinds, identify_row
 from node.execution.diff_rows import StreamRows
 from node.execution.diff_subject import Subject
 from node.execution.planning import collects_several_streams
 from node.execution.plugins import JobPlugins
+from node.execution.repair_risk import find_repair_loss
 from node.execution.secrets import mask_record
 from node.spec import streams
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable
@@ -151,7 +153,11 @@ class DiffJob:
         first, self._is_counting = await checker.compare_shard(), False
         confirmed, unsettled = await checker.confirm_differences(first.differences)
         remaining, wants_repair = confirmed, subject.comparison.repair and bool(confirmed)
-        if wants_repair and not rows.copy.repair_obstacle:
+        if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
+            result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
+        if wants_repair and result.losses:
+            result.notes.append("not repaired, because that would destroy data and was not confirmed")
+        elif wants_repair and not rows.copy.repair_obstacle:
             try:
                 remaining = await checker.repair_differences(confirmed)
             except Permanent as error:
@@ -173,6 +179,17 @@ class DiffJob:
             result.columns |= dict.fromkeys(first.missing_columns, result.changed)
             result.notes.append(f"the sink has no column {', '.join(first.missing_columns)}")
         return None
+
+
+async def _list_repair_losses(
+    subject: Subject, rows: StreamRows, name: str, index: int, compared: results.ComparisonResult
+) -> list[Loss]:
+    differences = StreamDiff(name=name, sink=index, rows=compared.source_rows)
+    _add_counts(differences, Counter[str](compared.counts))
+    if rows.copy.is_shared:  # its extra rows are never deleted
+        differences.extra = 0
+    loss = await find_repair_loss(rows.plugins, subject.task, differences)
+    return [loss] if loss else []
 
 
 def _add_uncounted_rows(

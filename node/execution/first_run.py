@@ -131,7 +131,8 @@ class DeferredSinks(ShardSinks):
             batches = [to_json_batch(batch, lambda field, *_: changed.append(field)) for batch in batches]
             if changed:  # they are counted when the sink is written as usual
                 return False
-        self.step, identity = sink.step, encode_identity(build_identity(plugins.job, plugins.job.past))
+        self.step = sink.step
+        identity = encode_identity(build_identity(plugins, 0, plugins.job.past))
         run = FirstRun(
             context=plugins.build_sink_context(0),
             identity=identity,

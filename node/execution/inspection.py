@@ -5,23 +5,31 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Source
+from collect_node.plugin import Permanent, Sink, Source
 from collect_node.plugin.data import SinkContent
 from node.execution.change_rules import build_change_context, locate_change_sink
 from node.execution.loop import JobControl
 from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import mask_secrets
-from node.execution.sink_check import TaskIdentity, decode_identity
+from node.execution.sink_check import TaskIdentity, decode_identity, keeps_deleted_rows, read_fingerprint
 from node.spec.streams import fill_stream_name, has_placeholder
 
 
 class InspectedSink(msgspec.Struct, kw_only=True):
-    """`table`: the sink's options for one stream. `identity`: that of the task which has written there last."""
+    """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
+
+    `can_replace`, `can_upsert`: what its plugin offers. `keeps_rows`: see `keeps_deleted_rows`. `is_edited`: its rows
+    differ from their fingerprint.
+    """
 
     table: dict[str, object]
     content: SinkContent
     identity: TaskIdentity | None
+    can_replace: bool
+    can_upsert: bool
+    keeps_rows: bool
+    is_edited: bool
 
     @property
     def generation(self) -> int:
@@ -39,8 +47,9 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 class TaskInspector:
     """Runs a job of the kind "inspect". `step`: the plugin that is being asked.
 
-    The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `take_over`, to make the task
-    the owner of foreign destinations; and `discard`, to remove unpublished records. Only the last two change anything.
+    The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `compare`, to check
+    fingerprints; `take_over`, to make the task the owner of foreign destinations; and `discard`, to remove unpublished
+    records. Only the last two change anything.
     """
 
     def __init__(self, plugins: JobPlugins) -> None:
@@ -111,8 +120,26 @@ class TaskInspector:
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
             content = await sink.read_content(task)
+            identity = decode_identity(content.history.identity)
+            is_edited = bool(plugins.job.notes.get("compare")) and await _is_edited(sink, task, content, identity)
             if content.is_foreign and self._plugins.job.notes.get("take_over"):
                 await sink.take_over(task)
             if self._plugins.job.notes.get("discard"):
                 await sink.discard_unpublished(task)
-        return InspectedSink(table=table, content=content, identity=decode_identity(content.history.identity))
+        modes = plugins.registry.get_sink(str(table["plugin"])).modes
+        return InspectedSink(
+            table=table,
+            content=content,
+            identity=identity,
+            can_replace="replace" in modes,
+            can_upsert="upsert" in modes,
+            keeps_rows=keeps_deleted_rows(plugins, index),
+            is_edited=is_edited,
+        )
+
+
+async def _is_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:
+    published = (content.history.generation, content.history.run)
+    if identity is None or identity.fingerprinted != published or not content.has_records:
+        return False
+    return await read_fingerprint(sink, task, identity.fingerprint) not in ("", identity.fingerprint)

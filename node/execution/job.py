@@ -35,6 +35,7 @@ from node.core.protocol.jobs import (
     hash_position,
 )
 from node.execution import probe
+from node.execution.empty_input import refuse_empty_result
 from node.execution.first_run import DeferredSinks, may_commit_first_run
 from node.execution.inspection import TaskInspector
 from node.execution.loop import JobControl, StopReason
@@ -42,7 +43,7 @@ from node.execution.pipeline import Pipeline
 from node.execution.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.secrets import mask_secrets, replace_surrogates
-from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
+from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
 from node.execution.steps import StepRunner
 from node.execution.trial import read_short_sample
 from node.remote.buffer_sink import BufferSink
@@ -139,7 +140,7 @@ class JobRun:
             case "shard" | "solo" as kind:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
-                await self._publish_run(self.job.shards, self.job.records)
+                await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
                 return {"state": "done"}
             case "steps":
                 return await self._run_steps()
@@ -303,7 +304,7 @@ class JobRun:
             if self.control.stop_reason is StopReason.STOP:
                 return self._describe_early_stop()
             self.control.shielded = True  # do not stop half-way through publishing
-            await self._publish_run(("0",), progress.records)
+            await self._publish_run(("0",), msgspec.structs.replace(counts, written=progress.records))
         return {"state": "done"}
 
     async def _agree_on_cursor(self) -> None:
@@ -312,12 +313,17 @@ class JobRun:
         self.plugins = self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since))
         self.job = self.plugins.job
 
-    async def _publish_run(self, shards: Sequence[str], records: int) -> None:
-        """Check all sinks before any of them publishes."""
+    async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
+        """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
+        dead = counts.dead + self.job.dead
+        skipped = counts.skipped + self.job.skipped
+        await refuse_empty_result(self.plugins, JobCounts(written=counts.written, skipped=skipped, dead=dead))
         await self._create_verified_sinks()
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            await sink.publish(self.plugins.build_summary(index, shards, records))
+            await sink.publish(self.plugins.build_summary(index, shards, counts.written))
+            if self.job.fingerprints:
+                await store_fingerprint(self.plugins, index, sink)
 
     async def _create_verified_sinks(self) -> None:
         """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""

@@ -38,6 +38,7 @@ from collect_node.plugin import (
 from node.core.protocol.jobs import DeadLetter, JobReport
 from node.execution.change_transforms import create_transforms
 from node.execution.dead_letters import DeadLetters
+from node.execution.empty_input import reject_error_document
 from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.progress import ShardProgress
@@ -266,6 +267,8 @@ class Pipeline:
         """Send one batch through the transforms and sinks, then commit or report if that is due."""
         await self._await_background_commit()
         self._check_batch_continuity(batch)
+        is_first = self._read_to is None or not (self.progress.has_read_records or self._plugins.job.resume)
+        batch = reject_error_document(self._plugins, batch, is_first=is_first)
         self._sinks.activate_at_position(batch.start, self.progress.letters)
         if self._first_pass:
             self.progress.count_read_records(batch, self._step)

@@ -158,6 +158,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     """What a comparison must know of its task. See `Task` and `Job` for the fields of the same names.
 
     `copied_at`: when its last good run ended. `covered`: the ranges that it has collected. `dead_letters`: by stream.
+    `created_ms`: its identity; see `TaskPast`. `request`: set in place of that for the two addresses of a copy.
     """
 
     spec: bytes
@@ -173,6 +174,13 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     changes: ChangePosition | None = None
     dead_letters: dict[str, int] = {}
     names: BoundNames | None = None
+    created_ms: tuple[int, ...] = ()
+    request: str | None = None
+
+    @property
+    def is_command(self) -> bool:
+        """Whether it stands for a call of `collect copy`, whose options may have been different."""
+        return self.request is not None
 
 
 class ReadComparedTask(Call[ComparedTask], name="diff.task"):

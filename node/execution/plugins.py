@@ -31,6 +31,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
+from collect_node.plugin.data import SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -286,6 +287,14 @@ class JobPlugins:
             if sink is not None:
                 return sink
         return await self._initialize_sink(table)
+
+    async def read_sink_content(self, index: int) -> SinkContent:
+        """Describe what a destination holds, without changing it."""
+        sink = await self.create_sink(index)
+        try:
+            return await sink.read_content(self.job.key.task)
+        finally:
+            await sink.shutdown()
 
     async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
         """A connection may have changed since the task was checked. Version 1.0.0 allowed such tasks."""

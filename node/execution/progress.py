@@ -79,6 +79,10 @@ class ShardProgress:
         """Records in the sink, as far as is known."""
         return (self._initial_records or 0) + self.counts.written
 
+    @property
+    def has_read_records(self) -> bool:
+        return self._live.read > 0
+
     def count_publishable_records(self) -> int | None:
         """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
         live, job = self._live, self._job

@@ -16,6 +16,7 @@ Before publishing, `require_shards` also compares the position of each finished 
 """
 
 import datetime as dt
+import hashlib
 from collections.abc import Mapping
 
 import msgspec
@@ -34,11 +35,13 @@ _TAKE_OVER = "take it over and replace its records"
 _DELETE_OLDER = "accept the gap and delete its older records"
 
 
-class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True):
+class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The identity of the task that writes to a sink, stored in that sink as JSON. See `TaskPast` for the fields.
 
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
+    `keeps_rows`: see `keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `fingerprint`, `fingerprinted`: what `Sink.compute_fingerprint` returned after the run with this generation and id.
     """
 
     created_ms: Millis
@@ -46,6 +49,10 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True):
     generation: int
     run: str = ""
     after: str = ""
+    keeps_rows: bool = False
+    transforms: str = ""
+    fingerprint: str = ""
+    fingerprinted: tuple[int, str] | None = None
 
     def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
@@ -210,7 +217,10 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
     facts = await _read_sink_facts(plugins, index, sink, task, past)
     if conflict := find_sink_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
-    identity = build_identity(job, past)
+    identity = build_identity(plugins, index, past)
+    if facts.identity and plugins.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
+        known = facts.identity
+        identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
     if identity == facts.identity:
         return
     await sink.write_identity(task, encode_identity(identity))
@@ -245,8 +255,58 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Sink, task: st
     )
 
 
-def build_identity(job: Job, past: TaskPast) -> TaskIdentity:
-    identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
+def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
+    """Check whether the sink holds rows that the source may no longer have, so that starting over would lose them."""
+    table = plugins.spec.sink[index]
+    reads_all = plugins.spec.mode == "full"
+    if table.get("mode") == "upsert":
+        return not (table.get("on_delete") == "delete" and (reads_all or plugins.captures_changes))
+    return table.get("mode") == "append" or not reads_all
+
+
+def hash_transforms(spec: TaskSpec) -> str:
+    """Return a digest of all transforms of a task; "" if it has none."""
+    of_streams = {pattern: rules.transform for pattern, rules in spec.streams.items() if rules.transform}
+    if not (spec.transform or of_streams):
+        return ""
+    encoded = msgspec.json.encode([spec.transform, of_streams], order="deterministic")
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest()
+
+
+async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
+    """After a publish, note what the destination holds, so that the next copy notices the changes of others.
+
+    A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
+    """
+    job = plugins.job
+    if job.past is None or not sink.verifiable or plugins.spec.steps or keeps_deleted_rows(plugins, index):
+        return
+    if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(sink, job.key.task, "")):
+        identity = build_identity(plugins, index, job.past)
+        published = (job.generation, job.sink_run)
+        identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
+        await sink.write_identity(job.key.task, encode_identity(identity))
+
+
+async def read_fingerprint(sink: Sink, task: str, previous: str) -> str:
+    """Call `Sink.compute_fingerprint`. A user who may write to a destination, but not read it, gets none."""
+    try:
+        return await sink.compute_fingerprint(task, previous)
+    except Permanent as error:
+        if error.code != "permission":
+            raise
+        return ""
+
+
+def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
+    job = plugins.job
+    identity = TaskIdentity(
+        created_ms=past.created_ms[0],
+        request=past.request,
+        generation=job.generation,
+        keeps_rows=keeps_deleted_rows(plugins, index),
+        transforms=hash_transforms(plugins.spec),
+    )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 
 

@@ -24,13 +24,17 @@ _CONCURRENCY = 8
 
 
 class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns."""
+    """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns.
+
+    `confirmed`: the user has agreed to a repair that destroys data.
+    """
 
     task: str
     name: str | None = None
     quick: bool = False
     repair: bool = False
     streams: list[str] = []
+    confirmed: bool = False
 
 
 def is_companion(spec: TaskSpec) -> bool:

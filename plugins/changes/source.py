@@ -14,6 +14,7 @@ from plugins.changes.log import LogSource
 class ChangeSource(LogSource[OptionsT]):
     """Follows the log of a database for many tables. A subclass implements the methods of `LogSource`."""
 
+    reads_tables = True
     _follower: LogFollower | None = None
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:

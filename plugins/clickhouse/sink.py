@@ -36,7 +36,7 @@ from collect_node.plugin.copies import CopyContext, Repair, RowSelection, Stored
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_fields
-from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection
+from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, Run, Shard, State, StateStore, Transfer
@@ -430,6 +430,14 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions]):
         has_others = stored is not None and count_lasting_rows(stored) > state.min_rows.get(stored.name, math.inf)
         is_foreign = has_records and (owner != task or has_others)
         return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:
+        stored = await find_storage(self._db, self.options.table)
+        if stored is None or stored.engine != "MergeTree":  # merges change the stored rows of other engines
+            return await super().compute_fingerprint(task, previous)
+        query = f"SELECT count(), sum(cityHash64(toString(tuple(*)))) FROM {quote_name(stored.name)}"  # noqa: S608 -- quoted
+        [[count, total]] = await self._db.fetch_rows(query)
+        return f"{count} {total}"
 
     async def take_over(self, task: str) -> None:
         """Let the stored rows count as a run that is older than any other."""

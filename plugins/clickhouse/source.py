@@ -59,6 +59,7 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
     stream_options = ("table",)
     columnar = counted_positions = True
     deterministic = False
+    reads_tables = True
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

@@ -1,5 +1,6 @@
 """Reads the rows of a table back, and repairs them; see `collect_node.plugin.copies`."""
 
+import zlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -35,6 +36,30 @@ def read_live_rows(
             live = rows.filter(rows[DELETED_AT].is_null()) if DELETED_AT in added else rows
             live = live.filter(pc.not_equal(live[CHANGE], "delete").fill_null(True)) if CHANGE in added else live
             yield live.drop_columns([*added])
+
+
+def compute_fingerprint(table: LakeTable[Any], previous: str) -> str:
+    """Name the version and digest its files. Rows are read only if the files have changed, as after a compaction."""
+    if (snapshot := table.load()) is None:
+        return ""
+    digest = zlib.crc32(repr(sorted((file.name, file.rows) for file in snapshot.files)).encode())
+    version, _, previous_digest = previous.partition(" ")
+    if previous == f"{snapshot.version} {digest}" or (
+        previous_digest and _has_same_rows(table, snapshot, int(version))
+    ):
+        return previous
+    return f"{snapshot.version} {digest}"
+
+
+def _has_same_rows(table: LakeTable[Any], snapshot: Snapshot, version: int) -> bool:
+    def digest_snapshot(read: Snapshot | None) -> int:
+        tables = read_live_rows(table, read, CopyContext(task=""), RowSelection())
+        return digest_rows(Batch("", Columns(rows), None, None) for rows in tables)
+
+    try:
+        return version != snapshot.version and digest_snapshot(table.load(version)) == digest_snapshot(snapshot)
+    except (Permanent, FileNotFoundError):  # the version has expired
+        return False
 
 
 def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int | None:

@@ -349,6 +349,11 @@ class LakeSink(Sink[OptionsT]):
             has_records, is_foreign = has_records or rows > 0, is_foreign or (rows > 0 and not is_own)
         return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
 
+    async def compute_fingerprint(self, task: str, previous: str) -> str:
+        from plugins.lakes.copies import compute_fingerprint
+
+        return await self._run(compute_fingerprint, await self._open_copy(CopyContext(task=task)), previous)
+
     async def take_over(self, task: str) -> None:
         folder = (await self._open_task(task)).folder
         for other in await self._run(folder.list_other_writers):

@@ -33,6 +33,7 @@ class LakeSource(Source[OptionsT]):
     operational_options = STORE_ACCESS
     table_class: ClassVar[type[LakeTable[Any]]]
     columnar = counted_positions = True
+    reads_tables = True
 
     @staticmethod
     def list_paths(options: OptionsT) -> Sequence[str]:

@@ -16,8 +16,9 @@ import contextlib
 import datetime as dt
 import functools
 import uuid
+import zlib
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, cast
 
 import bson
 import msgspec
@@ -250,6 +251,13 @@ class MongoSink(Sink[MongoSinkOptions]):
         live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
         return CollectionCopy(await self._mongo.get_collection(name), copy.key, live)
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
+        checksum = 0
+        with translate_mongo_errors(self.options):
+            async for documents in (await self._mongo.get_collection()).find_raw_batches(sort=[("_id", 1)]):
+                checksum = zlib.crc32(cast("bytes", documents), checksum)
+        return str(checksum)
 
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):

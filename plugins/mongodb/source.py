@@ -92,6 +92,7 @@ class MongoSource(Source[MongoSourceOptions]):
     operational_options = LOGIN | {"timeout", "snapshot"}
     defining_options = frozenset({"url", "collection", "filter", "stream"})
     deduplicates_overlap = True
+    reads_tables = True
     stream_options = ("stream", "collection")
     _cluster_time: str | None = None
     """That of all collections that this instance plans."""

@@ -32,6 +32,7 @@ from collect_node.plugin import (
     SinkHistory,
 )
 from collect_node.plugin.context import SITE
+from collect_node.plugin.data import SinkContent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key_template
@@ -148,6 +149,17 @@ class RedisSink(Sink[RedisSinkOptions]):
         generation, _, run = newest[0].decode().partition(" ")
         return SinkHistory(identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False)
 
+    async def read_content(self, task: str) -> SinkContent:
+        """Only hashes count, because a list or a stream is never overwritten."""
+        history = await self.read_history(task)
+        if self.options.hash is None:
+            return SinkContent(history=history)
+        async with self._connection as redis:
+            async for key in redis.scan_iter(_build_key_pattern(self._template), count=1000):
+                if not key.startswith(b"_collect:"):
+                    return SinkContent(history=history, has_records=True)
+        return SinkContent(history=history)
+
     async def write_identity(self, task: str, identity: str) -> None:
         async with self._connection as redis:
             await redis.set(self._build_state_key(task, "identity"), identity)
@@ -174,8 +186,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         erased_keys = set()
         async with self._connection as redis:
-            pattern = PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
-            async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
+            async for key in redis.scan_iter(_build_key_pattern(template), count=1000, _type="hash"):
                 value: Any = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
                 if (
                     value is not None
@@ -259,6 +270,10 @@ class RedisSink(Sink[RedisSinkOptions]):
             for key, fields in writes:
                 pipeline.delete(key)
                 pipeline.hset(key, mapping=fields)
+
+
+def _build_key_pattern(template: str) -> str:
+    return PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
 
 
 async def _matches_key_template(redis: Any, key: bytes, template: str) -> bool:

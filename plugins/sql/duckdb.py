@@ -157,6 +157,13 @@ class Duckdb(Database):
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
 
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        """The function `hash` is faster, but its values may change with the version of DuckDB."""
+        row = f"md5_number_lower(row({', '.join(columns)})::VARCHAR)"
+        statement = f"SELECT count(*), sum({row})::VARCHAR FROM {table}"
+        [[count, total]] = await self.fetch_rows(statement)
+        return f"{count} {total}"
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         views = f"SELECT 1 FROM duckdb_views() WHERE {_OF_TABLE.replace('table_name', 'view_name')}"
         if await self.read_table_version(schema, name) is None and not await self.fetch_rows(views, schema, name):

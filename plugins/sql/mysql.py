@@ -578,6 +578,12 @@ class Mysql(ServerDatabase):
         )
         return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
 
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        values = ", ".join(f"COALESCE(CRC32({column}), -1)" for column in columns)
+        row = f"CRC32(CONCAT_WS(',', {values}))"
+        [[count, total]] = await self.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
+        return f"{count} {total}"
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         source = self.quote_table(schema, name)
         try:

@@ -393,6 +393,12 @@ class Postgresql(ServerDatabase):
                 return f"the user {user} may not create tables in the schema {name}; run `{grant}`"
         return ""
 
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
+        row = f"hashtext(ROW({', '.join(columns)})::text)"
+        [[count, total]] = await self.fetch_rows(f"SELECT count(*), sum({row}) FROM {table}")
+        return f"{count} {total}"
+
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         source = self.quote_table(schema, name)
         [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)

@@ -41,7 +41,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
-from plugins.sql.columns import SchemaManager
+from plugins.sql.columns import SchemaManager, index_columns
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
 from plugins.sql.copies import TableCopy
 from plugins.sql.database import Database
@@ -329,6 +329,16 @@ class SqlSink(Sink[SqlSinkOptions]):
         is_own = is_own and not await ownership.has_added_values(name)
         is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_own)
         return SinkContent(history=history, has_records=has_rows, is_foreign=is_foreign)
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
+        """Leave out the columns that others have added: `read_content` notices their values."""
+        db = await self._ensure_connected(task)
+        name = self.options.table
+        await self._ownership.refresh_claims()
+        written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
+        table = await db.describe_table(self.options.schema, name)
+        columns = [db.quote_name(column.name) for field, column in index_columns(db, table).items() if field in written]
+        return await db.digest_table(self._schemas.quote_table(name), columns) if columns else ""
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)

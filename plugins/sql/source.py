@@ -121,6 +121,7 @@ class SqlSource(Source[SqlSourceOptions]):
     defining_options = frozenset({"table", "schema", "exclude", "query", "key", "stream", "url", "path", "engine"})
     default_batch_records = 500  # more do not fit into the cache of a core
     columnar = True
+    reads_tables = True
     deduplicates_overlap = True
     stream_options = ("stream", "table")
     stream_filters = ("exclude",)

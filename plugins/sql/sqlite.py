@@ -7,12 +7,14 @@ import contextlib
 import functools
 import hashlib
 import itertools
+import marshal
 import math
 import re
 import sqlite3
 import sys
 import threading
 import time
+import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
@@ -230,6 +232,17 @@ class Sqlite(Database):
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         rows = await self.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
         return {name: None for (name,) in rows if not name.startswith(("sqlite_", "_collect_"))}
+
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        def digest_rows(db: sqlite3.Connection) -> str:
+            checksum = 0
+            cursor = db.execute(f"SELECT {', '.join(columns)} FROM {table} NOT INDEXED")
+            with _allow_invalid_text(db):
+                for row in cursor:
+                    checksum = zlib.crc32(marshal.dumps(row, 2), checksum)  # later formats depend on object identity
+            return str(checksum)
+
+        return await self._run_in_thread(digest_rows)
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         kinds = f"SELECT type FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"

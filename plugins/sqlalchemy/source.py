@@ -41,6 +41,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
     defining_options = frozenset({"url", "schema", "table"})
     stream_options = ("table",)
     deterministic = False
+    reads_tables = True
     deduplicates_overlap = misses_late_commits = True
     list_hosts = staticmethod(list_hosts)
     list_paths = staticmethod(list_paths)

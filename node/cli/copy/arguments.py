@@ -123,7 +123,7 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     ]
     stem = _name_source(connections["source"].url)
     name = re.sub(r"[^a-z0-9]+", "-", stem.lower())[:63].strip("-") or "copy"
-    task: Table = {"name": name, "source": source, "sink": sink, "expect": {"records": 0}}
+    task: Table = {"name": name, "source": source, "sink": sink}
     if arguments.follow or arguments.keep_slot:
         _check_follow(task, arguments, address=connections["sink"].url)
     table = _select_tables(task, arguments, stem)

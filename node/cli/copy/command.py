@@ -38,6 +38,7 @@ def copy_data(
     keep_slot: Annotated[Flag, Parameter(help="With --follow: keep the replication slot for the next call.")] = False,
     full_refresh: Annotated[Flag, Parameter(help="Start from the beginning, and replace the earlier copy.")] = False,
     accept_new: Annotated[Flag, Parameter(help="Copy the new tables and columns that a mask holds back.")] = False,
+    reload: Annotated[Flag, Parameter(help="Load all rows again by key, and keep the other rows of the copy.")] = False,
     save: Annotated[Path | None, Parameter(help="Copy nothing, but write this task file for a mesh.")] = None,
     yes: Yes = False,
     output: Annotated[
@@ -59,6 +60,8 @@ def copy_data(
     """
     if unknown := next((word for word in (source, sink) if word.startswith("-") and word != "-"), None):
         raise UsageError(f"unknown option {unknown.partition('=')[0]}; `collect copy --help` lists the options")
+    if reload and full_refresh:
+        raise UsageError("--reload keeps the rows that --full-refresh drops; leave out one of them")
     started, result = time.monotonic(), CopyResult(state="failed")
     from node.tuning import freeze_loaded_objects, tune_interpreter
 
@@ -76,7 +79,9 @@ def copy_data(
         return OK
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")
-    code = session.run_copies(arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new)
+    code = session.run_copies(
+        arguments, result, yes=yes, full_refresh=full_refresh, accept_new=accept_new, reload=reload
+    )
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
         print_result(result, [], "json")

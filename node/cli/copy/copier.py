@@ -7,7 +7,7 @@ is written, and shows whose data the destinations hold. Then the copy does one o
     run again   The copy adds to its earlier result: it is incremental, or it upserts or appends.
     start over  Its run gets a generation above that of every destination, so publishing it replaces their content.
 
-Invariant: data that is not an earlier copy of the same source is replaced only after a confirmation, by a publish.
+Invariant: the data that `losses` lists is replaced only after a confirmation, by a publish.
 """
 
 import asyncio
@@ -20,18 +20,22 @@ import msgspec
 
 from collect_node.plugin import CollectError
 from collect_node.schema.copy import CopyResult
+from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import NO_NODE, TERMINAL, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
+from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
 from node.cli.copy.private_node import PrivateNode
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED, have_steps_failed
 from node.cli.failures import UsageError
+from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
+from node.execution.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.inspection import InspectedSink, InspectedStream
 from node.execution.roots import FolderRoots
 from node.files import CannotStart
@@ -86,6 +90,9 @@ class Copier:
         """Output folders that did not exist before this call -> their nearest parent that did."""
         self._new_databases: set[Path] = set()
         """Database files that did not exist before this call."""
+        self._confirmed: set[str] = set()
+        self._has_written_rows = False
+        """The work folder of a single file has rows of earlier runs."""
         self._keeps_state, self._is_abandoned, self._run = True, False, ""
 
     async def copy(self) -> None:
@@ -104,12 +111,13 @@ class Copier:
                 self._remove_unpublished_files()
 
     async def _copy_streams(self) -> None:
-        self._streams = await self._inspect_task(estimate=self._options.shows_progress)
+        self._streams = await self._inspect_task(estimate=self._options.shows_progress, compare=True)
         self._refuse_own_tables()
         self.result.warnings += [sink.content.warning for sink in self._list_sinks() if sink.content.warning]
         self._note_new_paths()
         if self._job.spool and any(self._job.spool.glob("*.jsonl")):
             self.result.warnings.append(UNPRINTED_WARNING)
+        self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         await self._prepare_run()
         had_state, self._keeps_state = self._keeps_state, True
         self._node.start_scheduling()
@@ -172,11 +180,22 @@ class Copier:
         is_edited = not job.adds_records and any(
             sink.content.is_foreign and sink.content.has_records for sink in written
         )
-        if reader is None or self._options.full_refresh or is_edited or not all(map(self._is_own, written)):
+        if self._options.reload:
+            await self._reload_rows()
+        elif reader is None or self._options.full_refresh or is_edited or not all(map(self._is_own, written)):
             await self._start_over()
         elif self._options.accept_new and collect_bound_names(reader.live_task).held:
             await (self._start_run() if job.adds_records else self._start_over())
-        elif (task := reader.describe_task()).state not in TERMINAL and self._is_incremental and not job.is_piped:
+        else:
+            await self._continue_copy(reader, is_changed=is_changed)
+        replace_file(version_file, version.encode())
+
+    async def _continue_copy(self, reader: TaskReader, *, is_changed: bool) -> None:
+        """Go on from the state of the last call, whose task still owns the destinations."""
+        job = self._job
+        task = reader.describe_task()
+        self._confirm_losses(replaces=False)
+        if task.state not in TERMINAL and self._is_incremental and not job.is_piped:
             self.result.resumed = True
         elif job.adds_records and (is_changed or (task.state in TERMINAL and not self._retries_steps())):
             await self._start_run(refreshed=self._find_lost_streams(describe_with_streams(reader)))
@@ -190,7 +209,17 @@ class Copier:
             self.result.resumed = True
             if task.run and task.state in TERMINAL:
                 await self._node.write_commands([RetryRun(self._name_run("retry"), task.run.id)])
-        replace_file(version_file, version.encode())
+
+    async def _reload_rows(self) -> None:
+        """Forget the cursor, and upsert all rows into the generation that the destinations have."""
+        if obstacle := explain_reload_obstacle(self._list_sinks()):
+            raise UsageError(f"--reload: {obstacle}; use --full-refresh, which replaces all rows")
+        self._confirm_losses(replaces=not self._job.adds_records)
+        await self._node.close()
+        remove_state(self._job)
+        self._node = PrivateNode(configure_node(self._job), self._registry, self._job.task, self._job.origin)
+        await self._node.start()
+        await self._start_over()
 
     async def _replace_steps(self) -> None:
         """Store the new steps. An interrupted run would keep the old ones, so a retry continues in its place."""
@@ -225,8 +254,8 @@ class Copier:
     def _confirm_single_files(self) -> None:
         origin = self._get_file_origin()
         if foreign := [target for _, target in self._job.list_single_files() if files.is_foreign_file(target, origin)]:
-            names = ", ".join(map(files.to_node_path, foreign))
-            self._options.confirm(f"{names} exists, and is not an earlier copy of this source. Replace it?")
+            names = tuple(map(files.to_node_path, foreign))
+            self._options.confirm([Loss(effect=Risk.REPLACES_FOREIGN.value, tables=names)])
 
     def _get_file_origin(self) -> str:
         source = self._job.task.spec.source
@@ -262,8 +291,10 @@ class Copier:
         """Start a run from the beginning of the source. It replaces the destinations, unless it upserts or appends."""
         job, node = self._job, self._node
         generations = {sink.generation for sink in self._list_sinks()}
-        replaces = self._is_incremental or not job.adds_records or self._options.full_refresh or len(generations) > 1
-        self._confirm_sinks(replaces=replaces)
+        means_to_replace = self._options.full_refresh or not job.adds_records
+        means_to_replace |= self._is_incremental and not self._options.reload
+        replaces = means_to_replace or has_mixed_generations(self._list_sinks())
+        self._confirm_losses(replaces=replaces, means_to_replace=means_to_replace)
         if replaces and any(sink.content.is_foreign for sink in self._list_sinks()):
             await self._inspect_task(take_over=True)
         if (reader := node.find_task()) is None:
@@ -278,26 +309,22 @@ class Copier:
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 
-    def _confirm_sinks(self, *, replaces: bool) -> None:
-        foreign, forgotten = [], []
-        for sink in self._list_sinks():
-            identity, path = sink.identity, sink.table.get("path")
-            if not sink.content.has_records or (self._job.spool and path):
-                continue
-            is_same_source = identity is not None and identity.request == self._node.request
-            if not is_same_source or (replaces and sink.content.is_foreign):
-                is_kept = not replaces and sink.table.get("mode") == "append"
-                foreign += [] if is_kept or files.find_target(path) else [describe_sink(sink.table)]
-            elif self._is_incremental and identity and identity.run and not self._is_own(sink):
-                forgotten += [] if self._options.full_refresh else [describe_sink(sink.table)]
-        if foreign:
-            action = "Replace it?" if replaces else "Update the rows that have the same key, and add the others?"
-            self._options.confirm(f"{', '.join(foreign)} has data that is not an earlier copy of this source. {action}")
-        elif forgotten:
-            self._options.confirm(
-                f"{', '.join(forgotten)} has an incremental copy whose cursor this command does not have: its state in "
-                f"{files.locate_state_folder()} was lost, or it had other options. Copy all rows again, in its place?"
-            )
+    def _confirm_losses(self, *, replaces: bool, means_to_replace: bool = True) -> None:
+        """Ask about what the run would destroy, unless the user has agreed to that in this call."""
+        sinks = [sink for sink in self._list_sinks() if not (self._job.spool and sink.table.get("path"))]
+        is_forgotten = self._is_incremental and not all(self._is_own(sink) for sink in sinks if sink.identity)
+        follows = self._registry.get_source(self._job.task.spec.source["plugin"]).captures_changes
+        intent = CopyIntent(
+            request=self._node.request,
+            replaces=replaces,
+            means_to_replace=means_to_replace,
+            lacks_cursor=replaces and is_forgotten and not self._options.full_refresh,
+            follows=follows,
+            keeps_history=follows and self._job.task.spec.sink[0]["plugin"] in FILE_PLUGINS,
+        )
+        losses = [loss for loss in list_losses(sinks, intent) if loss.effect not in self._confirmed]
+        self._options.confirm(losses)
+        self._confirmed |= {loss.effect for loss in losses}
 
     def _abandon_open_run(self) -> list[Command]:
         request = self._node.open_task().live_task.find_next_request()
@@ -362,10 +389,26 @@ class Copier:
         if code and not any(stream.state in ("succeeded", "partial") for stream in task.streams if stream.name):
             reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
             raise CopyFailed(reason or f"the copy was {task.state}", code)
-        self._deliver_files()
+        self._deliver_files(is_empty=self._check_empty_file(task))
+        self._has_written_rows |= bool(task.run and task.run.records.written)
         add_run(self.result, task, self._streams, letters, is_printed=job.spool is not None)
 
-    def _deliver_files(self) -> None:
+    def _check_empty_file(self, task: Task) -> bool:
+        """Check whether a single file has no rows. Raises CopyFailed if it must not replace its target.
+
+        The sink cannot tell, because it builds the file in a work folder.
+        """
+        targets = [target for _, target in self._job.list_single_files()]
+        if not targets or task.run is None or task.run.records.written or self._has_written_rows:
+            return False
+        counts = JobCounts(dead=task.run.records.dead, skipped=task.run.records.skipped)
+        reason = explain_empty_result(self._job.task.spec, self._registry, counts)
+        if reason and any(map(files.has_rows, targets)):
+            self._keeps_state = False
+            raise CopyFailed(reason, EMPTY_INPUT)
+        return True
+
+    def _deliver_files(self, *, is_empty: bool = False) -> None:
         place = "standard output"
         try:
             if (spool := self._job.spool) is not None:
@@ -373,7 +416,7 @@ class Copier:
             for work, target in self._job.list_single_files():
                 place = files.to_node_path(target)
                 if work.exists():
-                    files.move_work_file(work, target, self._get_file_origin())
+                    files.move_work_file(work, target, self._get_file_origin(), is_empty=is_empty)
         except BrokenPipeError:
             raise
         except OSError as error:

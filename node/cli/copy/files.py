@@ -30,6 +30,7 @@ HOST_ROOT = "host"
 """The private node's root for the whole file system."""
 WORK_SUFFIX = ".collect"
 _WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[a-z]+")
+_NO_ROWS = "no rows"
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
 
 
@@ -114,7 +115,16 @@ def is_foreign_file(target: Path, origin: str) -> bool:
     return True
 
 
-def move_work_file(work: Path, target: Path, origin: str) -> None:
+def has_rows(target: Path) -> bool:
+    """Check whether the file has content, and is not a copy without rows, such as a header alone."""
+    if (version := _read_version(target)) is None or not version[0]:
+        return False
+    with contextlib.suppress(OSError):
+        return hash_value([_NO_ROWS, version]) not in _locate_receipt(target).read_text().split()
+    return True
+
+
+def move_work_file(work: Path, target: Path, origin: str, *, is_empty: bool) -> None:
     """Put the finished file in its place, in one step. Raises OSError, and then leaves the target as it was."""
     if compress := COMPRESSORS.get(addresses.split_suffix(target.name)[1]):
         with work.open("rb") as plain, work.with_name("compressed").open("wb") as file:
@@ -126,7 +136,9 @@ def move_work_file(work: Path, target: Path, origin: str) -> None:
         work = work.with_name("compressed")
     with contextlib.suppress(FileNotFoundError):
         shutil.copymode(target, work)
-    versions = (hash_value([origin, _read_version(path)]) for path in (target, work))  # a crash may leave either
+    versions = [hash_value([origin, _read_version(path)]) for path in (target, work)]  # a crash may leave either
+    if is_empty:
+        versions.append(hash_value([_NO_ROWS, _read_version(work)]))
     replace_file(_locate_receipt(target), " ".join(versions).encode())
     work.replace(target)
     sync_folder(target.parent)

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from collect_node.plugin.changes import ChangePosition
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task
-from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.copier import RESUMED_WARNING, Copier
 from node.cli.copy.job import locate_endpoint
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
@@ -158,11 +157,10 @@ class Follower(Copier):
                 f"a schema, as in --sink-table copy.{PLACEHOLDER}" if "table" in spec.sink[0] else "another database"
             )
             raise UsageError(f"sink: the copies would be followed too; choose {remedy}")
+        if self._options.reload:
+            raise UsageError("--reload does not apply to a source of changes; --full-refresh loads its tables again")
         if self._has_temporary_slot:
             self._options = dataclasses.replace(self._options, full_refresh=True)
-        if spec.sink[0]["plugin"] in FILE_PLUGINS:
-            confirm, note = self._options.confirm, "(A history of changes in this folder is kept, and added to.)"
-            self._options = dataclasses.replace(self._options, confirm=lambda question: confirm(f"{question} {note}"))
         await super()._prepare_run()
         for warning in self.result.warnings:
             print(f"warning: {translate_message(warning)}", file=sys.stderr)

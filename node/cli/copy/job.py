@@ -5,7 +5,7 @@ import copy
 import fcntl
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node.plugin.tree import matches_pattern
+from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS, DraftTask, Table, find_default_schema
 from node.cli.copy.messages import CopyFailed, format_problems
@@ -45,10 +46,11 @@ RETRY = {"attempts": 5}
 
 @dataclass(frozen=True, kw_only=True)
 class CopyOptions:
-    """`confirm` asks a question, and raises CopyFailed unless the user agrees."""
+    """`confirm` asks about losses, if there are any, and raises CopyFailed unless the user agrees."""
 
-    confirm: Callable[[str], None]
+    confirm: Callable[[Sequence[Loss]], None]
     full_refresh: bool
+    reload: bool
     shows_progress: bool
     accept_new: bool = False
 

@@ -38,6 +38,7 @@ _ARGUMENT_REWRITES = [
     (r"set account in the table azure", "set AZURE_STORAGE_ACCOUNT or AZURE_STORAGE_CONNECTION_STRING"),
     (r"service_account_key in the table gcs", "GOOGLE_APPLICATION_CREDENTIALS"),
     (r"set the new host_key in the table sftp", "update ~/.ssh/known_hosts or SSH_HOST_KEY"),
+    (r"set expect\.records = (\d+)", r"add --set expect.records=\1"),
     (r"set the option min_age = 0", "add --set source.min_age=0"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (

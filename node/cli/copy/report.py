@@ -158,6 +158,8 @@ def print_summary(result: CopyResult) -> None:
     if result.dead_letters:
         verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
         lines.append(f"{_count_rows(result.dead_letters)} {verb}; see {result.dead_letters_file}")
+    elif result.error and result.dead_letters_file:
+        lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
     if result.overlaps and result.rows:
         lines.append("Rows with the last cursor value are copied again, so these rows may not all be new.")
     if tables and result.followed:

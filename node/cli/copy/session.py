@@ -12,15 +12,17 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from pathlib import Path
 
 import structlog
 import uvloop
+from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopyFailure, CopyResult
+from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import (
     CopyArguments,
@@ -32,8 +34,9 @@ from node.cli.copy.arguments import (
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
 from node.cli.copy.saving import list_mesh_steps, relate_paths
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, CommandError, UsageError
+from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.passwords import describe_password_sources, prompt_password
+from node.cli.session import confirm_losses
 from node.cli.spec_files import read_specs
 from node.execution.spawning import start_spare_worker
 from node.files import CannotStart
@@ -47,7 +50,13 @@ MAX_PROMPTS = 3
 
 
 def run_copies(
-    arguments: CopyArguments, result: CopyResult, *, yes: bool, full_refresh: bool, accept_new: bool = False
+    arguments: CopyArguments,
+    result: CopyResult,
+    *,
+    yes: bool,
+    full_refresh: bool,
+    reload: bool,
+    accept_new: bool = False,
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     structlog.configure(
@@ -58,6 +67,7 @@ def run_copies(
         confirm=functools.partial(_confirm_replacement, yes=yes),
         full_refresh=full_refresh,
         accept_new=accept_new,
+        reload=reload,
         shows_progress=sys.stderr.isatty(),
     )
     code = OK
@@ -111,22 +121,12 @@ def _create_scratch_folder() -> Iterator[Path]:
         yield Path(name)
 
 
-def _confirm_replacement(question: str, *, yes: bool) -> None:
-    if yes:
-        return
-    question = translate_message(question)
-    if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise CopyFailed(f"{question} There is no terminal to ask on; add --yes to confirm", "unconfirmed", USAGE)
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
+    shown = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in losses]
     try:
-        answer = sys.stdin.readline()
-    except KeyboardInterrupt:
-        answer = ""
-    finally:
-        signal.signal(signal.SIGINT, previous)
-    if answer.strip().lower() not in ("y", "yes"):
-        raise CopyFailed("nothing was changed", "unconfirmed")
+        confirm_losses(shown, yes=yes)
+    except CommandError as error:
+        raise CopyFailed(str(error).replace("\n", " "), "unconfirmed", error.code) from None
 
 
 def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
@@ -232,7 +232,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
         raise UsageError(f"--save: {error}; leave that --set out") from None
     try:
         if file.exists() and file.read_bytes() != text.encode():
-            _confirm_replacement(f"{file} exists. Replace it?", yes=yes)
+            confirm_losses([Loss(effect=f"{file} exists, and would be replaced", rows=0)], yes=yes)
         file.write_text(text, encoding="utf-8")
     except OSError as error:
         raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None

@@ -17,9 +17,11 @@ from node.cli.copy.arguments import CopyArguments, build_task, resolve_address
 from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.copy.messages import translate_message
 from node.cli.failures import UsageError
+from node.cli.session import confirm_losses
 from node.cli.trial import open_job
 from node.core import user_facts
-from node.core.protocol.jobs import JobKey
+from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
+from node.core.scheduling.past import hash_request
 from node.execution.diff_job import DiffJob
 from node.execution.job import classify_error
 from node.execution.loop import JobControl
@@ -48,11 +50,24 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
     if reason := explain_incomparable(registry.get_source(job.task.spec.source["plugin"])):
         raise UsageError(f"this copy cannot be compared: {reason}")
-    result = asyncio.run(_compare_copy(job, comparison, rate))
+    if comparison.repair and not comparison.confirmed:
+        result = _confirm_and_repair(job, comparison, rate)
+    else:
+        result = asyncio.run(_compare_copy(job, comparison, rate))
     for stream in result.streams:
         stream.error = stream.error and translate_message(stream.error)
         stream.notes = [*map(translate_message, stream.notes)]
     return result
+
+
+def _confirm_and_repair(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
+    """Compare all tables before any is changed, and ask if their repair would destroy data."""
+    result = asyncio.run(_compare_copy(job, replace(comparison, repair=False), rate))
+    if not any(stream.remaining for stream in result.streams):
+        return replace(result, repair=True)
+    losses = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in result.list_losses()]
+    confirm_losses(losses, yes=False)
+    return asyncio.run(_compare_copy(job, replace(comparison, confirmed=bool(losses)), rate))
 
 
 async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
@@ -70,7 +85,9 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
         hints={"shards": 4},
     )
     async with open_job(build_trial_job(data), job.config, {}, "", is_command=True) as plugins:
-        task = ComparedTask(spec=data, state="succeeded", streams=await _choose_streams(plugins), copied_at="")
+        states = await _choose_streams(plugins)
+        request = hash_request(PRIVATE_MESH_ID, job.origin)
+        task = ComparedTask(spec=data, state="succeeded", streams=states, copied_at="", request=request)
 
         async def answer_call(call: Call[Any], /) -> Any:
             if not isinstance(call, ReadComparedTask):

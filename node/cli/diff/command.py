@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -21,8 +22,10 @@ from node.cli.session import (
     Ref,
     RepeatedOption,
     Tenant,
+    Yes,
     call_mesh,
     parse_value,
+    send_confirmed,
 )
 
 SHOWN_ROWS = 10
@@ -43,6 +46,7 @@ def compare_task(
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
     last: Annotated[Flag, Parameter(help="Show the latest comparison instead of starting one.")] = False,
+    yes: Yes = False,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
@@ -71,12 +75,14 @@ def compare_task(
         from node.spec.companions import Comparison
 
         arguments = CopyArguments(source=ref, sink=sink, tables=stream, settings=settings)
-        comparison = Comparison(task="", quick=quick, repair=repair)
+        comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes)
         return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)
 
     async def compare_sinks(client: AsyncClient) -> list[DiffResult]:
         tasks = await client.find_tasks(ref, tenant=tenant)
-        return [await (client.get_diff(task.id) if last else _run_diff(client, task.id, options)) for task in tasks]
+        if last:
+            return [await client.get_diff(task.id) for task in tasks]
+        return [await send_confirmed(partial(_run_diff, client, task.id, options), yes=yes) for task in tasks]
 
     return print_results(call_mesh(endpoint, compare_sinks), output)
 
@@ -90,7 +96,7 @@ def _parse_rate_flag(text: str | None) -> float | None:
         raise UsageError(f"--rate: {error}") from None
 
 
-async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any]) -> DiffResult:
+async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any], *, yes: bool) -> DiffResult:
     """Show the progress on a terminal. Ctrl-C cancels the comparison."""
     seen: list[DiffResult] = []
 
@@ -101,7 +107,7 @@ async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any]) -> 
         seen[:] = [result]
 
     try:
-        return await client.diff(task, **options, on_progress=show_progress)
+        return await client.diff(task, **options, yes=yes, on_progress=show_progress)
     except asyncio.CancelledError:
         if seen:
             with contextlib.suppress(ProblemError, Unreachable):

@@ -98,6 +98,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `replaced`: only for a job that plans a full run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
+    `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and
+    filtered out, and whether an earlier run has published records.
+    `fingerprints`: only for a job that publishes: the node is private, and its command asks before it replaces edits.
     `past`: only for a job that plans or publishes. An older steward sends none.
     `legacy`: see `PluginContext`; an older steward sends none.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
@@ -155,6 +158,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     site: str = ""
     sink_nodes: tuple[str, ...] = ()
     names: BoundNames | None = None
+    dead: int = 0
+    skipped: int = 0
+    had_records: bool = False
+    fingerprints: bool = False
 
     @property
     def sink_run(self) -> str:

@@ -5,7 +5,7 @@ from typing import Any
 from msgspec import json, structs
 
 from collect_node.plugin import Range, ShardPlan, ordering
-from collect_node.schema.spec import Limits, RangeSpec, TaskSpec
+from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import PRIVATE_MESH_ID, Job, hash_position
 from node.core.protocol.streams import narrow_job
@@ -25,13 +25,13 @@ from node.core.scheduling.past import (
     summarize_earlier_runs,
 )
 from node.core.scheduling.quarantine import get_inherited_crashes
-from node.core.scheduling.run import ADDITIVE_MODES, LiveRun
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
-from node.spec.effective import EffectiveSpec, compute_lower_bound, deletes_rows, find_ranges_to_collect
+from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
 from state.coverage import find_gaps
@@ -42,6 +42,8 @@ from state.facts import (
     PlannedShard,
     RunPlan,
     StreamPlan,
+    StreamState,
+    Totals,
     make_publish_key,
     make_shard_key,
     split_shard_key,
@@ -54,6 +56,7 @@ OUTDATED_REPLAY = (
     "run it with `collect run TASK` first, and then replay the dead letters that remain"
 )
 
+_NO_TOTALS = Totals()
 SHARDS_PER_NODE = 4
 """The default of `limits.shards`, for each node."""
 
@@ -86,7 +89,7 @@ def create_run(
         started_ms=now_ms,
         load_ms=max([now_ms, *(fact.load_ms + 1 for past in task.facts.runs.values() for fact in past.facts.values())]),
         solo=solo,
-        min_records=0 if replay else _compute_min_records(task, definition.spec),
+        min_records=0 if replay else definition.spec.expect.records or 0,
         phase="shards" if solo else "plan",
         shards=ShardSet([PlannedShard("0")] if solo else ()),
         step=LiveShard(PlannedShard("plan"), "plan"),
@@ -139,20 +142,12 @@ def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
     return run.request.revision < run.effective.revision and is_starting_over(task, run.generation)
 
 
-def _compute_min_records(task: LiveTask, spec: TaskSpec) -> int:
-    """Return how many records the next run must have. Unless the user says otherwise, an empty full run must not
-    replace records that an earlier run has published.
-    """
-    if spec.expect.records is not None:
-        return spec.expect.records
-    only_adds = all(sink.get("mode") in ADDITIVE_MODES and not deletes_rows(sink) for sink in spec.sink)
-    if spec.mode != "full" or only_adds:
-        return 0
+def _has_published_records(task: LiveTask) -> bool:
     bulk_outcome = task.group.find_outcome(task.id.group_index)  # the outcome of a small first run
     run_facts = (merge.pick_run_fact(run.facts) for run in task.facts.runs.values())
     published = any(fact is not None and fact.published and fact.totals.written for fact in run_facts)
     published |= any(summary.totals.written for summary in task.facts.summaries)
-    return int(published or (bulk_outcome is not None and bulk_outcome.group.written > 0))
+    return published or (bulk_outcome is not None and bulk_outcome.group.written > 0)
 
 
 def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> None:
@@ -324,13 +319,17 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
         if stream_runs.states is None:
             stream_runs.states = collect_stream_states(task.facts, without=job.sink_run)
         shards = stream_runs.list_reading_shards(name)
+        totals = stream_runs.sum_totals(name)
         job = structs.replace(
             job,
             plan=None,
             letters=(),
             shards=tuple(split_shard_key(shard.key)[1] for shard in shards),
             positions=tuple(hash_position(shard.position) for shard in shards),
-            records=stream_runs.sum_totals(name).written,
+            records=totals.written,
+            dead=totals.dead,
+            skipped=totals.skipped,
+            had_records=_may_have_records(stream_runs.states.get(name)),
             past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
         )
     else:
@@ -346,6 +345,13 @@ def _select_stream(fields: Fields, name: str) -> Fields:
     return {name: fields[name]} if name in fields else {}
 
 
+def _may_have_records(state: StreamState | None) -> bool:
+    """The state of a stream that is starting over does not say what its earlier generations have published."""
+    if state is None:
+        return False
+    return bool(state.published_with_records) or (not state.published and state.plan.generation > 0)
+
+
 def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
     """Only a job that publishes gets data about all shards. It would be too much to send with each of thousands."""
     spec = run.effective.spec
@@ -356,6 +362,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
     plans = shard is run.step and run.phase == "plan"
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}
     finished = run.list_publishable_shards() if publishes else ()
+    totals = run.shards.sum_totals() if publishes else _NO_TOTALS
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
     refreshes = spec.mode == "incremental" and is_refresh_pending(task, run.generation)
     return Job(
@@ -381,7 +388,11 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
         past=summarize_earlier_runs(task, run, mesh_id) if run.solo or shard is run.step else None,
         complete=not publishes or not run.list_failed_shards(),
-        records=run.shards.sum_totals().written if publishes else 0,
+        records=totals.written,
+        dead=totals.dead,
+        skipped=totals.skipped,
+        fingerprints=mesh_id == PRIVATE_MESH_ID,
+        had_records=publishes and not totals.written and _has_published_records(task),
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         origin=run.origin,
         known=run.known_fields,

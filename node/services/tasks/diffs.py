@@ -10,11 +10,12 @@ from aiohttp import web
 
 from collect_node.plugin import Source
 from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import PerSecond
 from collect_node.schema.tasks import TERMINAL, Run, Shard
 from gossip.versions import TYPED_PROTOCOL
 from node.api.context import record_change
-from node.api.request import IdempotencyKey
+from node.api.request import Confirmed, IdempotencyKey
 from node.api.response import respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
@@ -25,7 +26,7 @@ from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.execution.plugin_calls import ComparedTask, ReadComparedTask
-from node.problems import Refused, build_not_found, build_refusal
+from node.problems import Refused, build_not_found, build_refusal, require_confirmation
 from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
@@ -39,6 +40,7 @@ from node.spec.companions import (
     read_comparison,
 )
 from node.spec.model import RequestBody
+from node.spec.streams import matches_stream
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from state import merge
@@ -98,10 +100,18 @@ class TaskDiffs:
         self._replicas, self._store, self._registry = replicas, store, registry
 
     @post("/v1/tasks/{id}/diff", destroys=True, **_CHANGE)
-    async def start_diff(self, request: web.Request, task: PathTask, key: IdempotencyKey, body: DiffBody) -> DiffResult:
-        """Start to compare the task's source with its sinks. Read the result with GET and the `run` of the answer."""
+    async def start_diff(
+        self, request: web.Request, task: PathTask, key: IdempotencyKey, body: DiffBody, *, confirmed: Confirmed = False
+    ) -> DiffResult:
+        """Start to compare the task's source with its sinks. Read the result with GET and the `run` of the answer.
+
+        Without a confirmation, a repair leaves out each stream in which it would destroy data, and lists its `losses`.
+        It is refused at once if the last comparison has found such losses.
+        """
         task_id = await self._replicas.find_task_id(task)
-        comparison = Comparison(task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams)
+        comparison = Comparison(
+            task=str(task_id), quick=body.quick, repair=body.repair, streams=body.streams, confirmed=confirmed
+        )
         result = await self._replicas.write(task_id.slot, StartDiff(comparison, body.rate, key))
         record_change(request, None, {"run": result.run, **msgspec.to_builtins(body)})
         return result
@@ -141,6 +151,8 @@ class TaskDiffs:
             if companion is not None and companion.get_state()[0] not in TERMINAL:
                 remedy = f"wait until it has ended, or run `collect task cancel {companion.id}`"
                 raise build_refusal(409, "running", f"another comparison of the task is running; {remedy}")
+            if comparison.repair and companion is not None:
+                require_confirmation(_list_known_losses(task, companion, comparison), confirmed=comparison.confirmed)
             named = msgspec.structs.replace(comparison, name=task.group.name)
             spec = build_companion(task.effective.current, named, REQUESTED, call.rate)
             await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
@@ -211,6 +223,20 @@ class TaskDiffs:
         return _describe_task(store.open_task(call.id), call.stream)
 
 
+def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comparison) -> list[Loss]:
+    """List the losses that the last comparison has found, unless the task has run since."""
+    if (run := companion.describe_current_run()) is None:
+        return []
+    if any((later.finished_at or "") > (run.started_at or "") for later in task.list_runs()):
+        return []
+    last = _describe_diff(task, companion, run, keys=False)
+    patterns = comparison.streams or ["*"]
+    names = [stream.name for stream in last.streams]
+    return last.list_losses(
+        [name for name in names if not name or any(matches_stream(pattern, name) for pattern in patterns)]
+    )
+
+
 def _find_started_run(companion: TaskReader, key: str) -> str | None:
     """Return the run that the request with this key has started."""
     return (
@@ -254,6 +280,7 @@ def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
         covered=task.compute_coverage().covered,
         changes=position,
         dead_letters=Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)),
+        created_ms=(task.group.created_ms, *task.group.duplicate_created_ms),
     )
 
 
@@ -313,5 +340,14 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
     total.columns = dict(Counter(total.columns) + Counter(part.columns))
     total.differences += part.differences if keys else []
     total.examples += part.examples if keys else []
+    total.losses = _add_losses([*total.losses, *part.losses])
     total.notes = [*dict.fromkeys([*total.notes, *part.notes])]
     total.truncated, total.error = total.truncated or part.truncated, total.error or part.error
+
+
+def _add_losses(losses: Sequence[Loss]) -> list[Loss]:
+    """Add up the rows of the losses that the shards of one stream have in common."""
+    rows = Counter[Loss]()
+    for loss in losses:
+        rows[msgspec.structs.replace(loss, rows=None)] += loss.rows or 0
+    return [msgspec.structs.replace(loss, rows=count) for loss, count in rows.items()]

@@ -39,6 +39,7 @@ _ROUTINE_DROP = re.compile(r"^not above the cursor$|^outside of the range$|run (
 """The reasons for which a source leaves out a record that belongs to another run."""
 _CAUSES = {
     "dead-letters": "too many records were rejected",
+    "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
     "field": "a field is missing or has an unusable value",
     "nothing-usable": "no record was usable",
     "program": "a program has failed",
@@ -66,6 +67,7 @@ def redact_error(task: Task, code: str, text: str) -> str:
     if re.fullmatch(r"http-[0-9]{3}", code):
         details.append(f"the server answers with the status {code[5:]}")
     code = "records" if "set expect.records" in text else code
+    code = "empty-input" if "so the earlier result stays" in text else code  # a failed publish keeps only its text
     cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
     if "--full-refresh" in text:
         cause += f"; `collect run {task.name} --site SITE --full-refresh` collects everything again"

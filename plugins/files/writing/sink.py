@@ -26,6 +26,7 @@ import functools
 import itertools
 import shutil
 import threading
+import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from typing import IO, Annotated, Any, ClassVar, TypeVar
 
@@ -251,6 +252,9 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     async def read_content(self, task: str) -> SinkContent:
         return await self._call_store(self._read_content, task)
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
+        return await self._call_store(self._digest_files)
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored, schema = await super().describe_copy(copy), await self._call_store(self._read_newest_schema)
@@ -498,17 +502,36 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
         owner = read_folder_owner(self._store)
-        runs = read_current_state(self._store, everywhere=self._keeps_layout).runs
+        log = read_current_state(self._store, everywhere=self._keeps_layout)
+        runs = log.runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
+        has_rows = any(part.records for visible in log.list_visible_runs() for part in visible.parts)
+        has_rows = has_rows or bool(log.archive and log.archive.records)
         has_file = bool(self._single_file) and self._parent_store.has_file(self._single_file)
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
         others = [name for name in others if name != MANIFEST_FILE]
         return SinkContent(
             history=SinkHistory(identity=owner.identity, generation=generation, run=run),
-            has_records=has_file or bool(runs),
+            has_records=has_rows or (has_file and not (runs and owner.task == task)),
             is_foreign=owner.task != task and (has_file or owner.task != "unknown"),
             warning=f"{self._path} also has files that are not part of the copy, such as {others[0]}" if others else "",
         )
+
+    def _digest_files(self) -> str:
+        """Digest local files by content, and remote ones by size. Returns "" if one is gone, which is not an edit."""
+        store = self._parent_store if self._single_file else self._store
+        runs = read_current_state(self._store, everywhere=self._keeps_layout).list_visible_runs()
+        names = [self._single_file] if self._single_file else [part.file for run in runs for part in run.parts]
+        checksum = 0
+        for name in sorted(names):
+            if (size := store.get_size(name)) is None:
+                return ""
+            checksum = zlib.crc32(str(size).encode(), checksum)
+            if not is_url(self._path):
+                with store.open_file(name) as file:
+                    while block := file.read(1 << 20):
+                        checksum = zlib.crc32(block, checksum)
+        return str(checksum)
 
     def _commit_under_lock(self, expected: Position, to: Checkpoint) -> None:
         with self._mutex:

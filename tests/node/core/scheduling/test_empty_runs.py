@@ -1,4 +1,4 @@
-"""A run that is unexpectedly empty fails, and replaces nothing."""
+"""What the steward decides about a run with few or no records, and what it tells the job that publishes it."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -
         assert "31.01.2024" in fact.error
 
 
-def test_an_empty_full_run_does_not_replace_what_is_published() -> None:
+def test_the_job_that_publishes_learns_what_an_empty_run_would_replace() -> None:
     desk = start_single_node()
     (task,) = desk.submit(make_spec("many"))
     desk.end_plan(desk.only_job("plan"), "x")
@@ -48,12 +48,10 @@ def test_an_empty_full_run_does_not_replace_what_is_published() -> None:
     desk.end_job(desk.only_job("publish"))
     request_second_run(desk, task)
     desk.end_plan(desk.only_job("plan"), "x")
-    desk.end_job(desk.only_job("shard"), written=0)
+    desk.end_job(desk.only_job("shard"), counts=JobCounts(read=5, skipped=2, dead=3))
     desk.advance()
-    assert not desk.find_jobs("publish")
-    fact = desk.get_run_fact(task, SECOND_RUN)
-    assert fact is not None
-    assert (fact.state, "at least 1 are expected" in fact.error) == ("failed", True)
+    job = desk.only_job("publish")
+    assert (job.records, job.skipped, job.dead, job.had_records) == (0, 2, 3, True)
 
 
 def test_an_empty_full_run_is_published_if_zero_records_are_expected() -> None:
@@ -71,13 +69,13 @@ def test_an_empty_full_run_is_published_if_zero_records_are_expected() -> None:
     assert fact.state == "succeeded"
 
 
-def test_a_solo_job_gets_the_minimum_number_of_records() -> None:
+def test_a_solo_job_learns_whether_records_were_published() -> None:
     desk = start_single_node()
     (task,) = desk.submit(make_spec())
-    assert desk.only_job("solo").least == 0
+    assert not desk.only_job("solo").had_records
     desk.end_job(desk.only_job("solo"), written=5)
     request_second_run(desk, task)
-    assert desk.only_job("solo").least == 1
+    assert desk.only_job("solo").had_records
 
 
 def test_a_small_first_run_gets_the_expected_records_as_its_minimum() -> None:
@@ -94,13 +92,3 @@ def test_a_small_run_reports_the_records_that_its_source_dropped() -> None:
     fact = desk.get_run_fact(task)
     assert fact is not None
     assert (fact.state, fact.totals.drops) == ("succeeded", OUTSIDE_RANGE_DROPS)
-
-
-@pytest.mark.parametrize(("gone", "least"), [("keep", 0), ("delete", 1), ("mark", 1)])
-def test_an_empty_run_does_not_delete_the_rows_of_an_upsert(gone: str, least: int) -> None:
-    desk = start_single_node()
-    sink = {"plugin": "s", "mode": "upsert", "key": ["id"], "gone": gone}
-    (task,) = desk.submit(make_spec(sink=[sink]))
-    desk.end_job(desk.only_job("solo"), written=5)
-    request_second_run(desk, task)
-    assert desk.only_job("solo").least == least

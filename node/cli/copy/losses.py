@@ -1,0 +1,116 @@
+"""Decides what a copy would destroy in its destinations, so that the command can ask first.
+
+A copy replaces its own earlier result without a question, if that is still as it was left and the source could give it
+again. The identity in a sink says which source was copied there, and whether the copy keeps the rows that its source
+has deleted. The inspection says whether somebody else has written there since.
+"""
+
+import enum
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from collect_node.schema.losses import Loss
+from node.cli.copy import files
+from node.cli.copy.report import describe_sink
+from node.execution.inspection import InspectedSink
+
+RELOAD = "to load all rows again by key and keep the others, use --reload without --full-refresh"
+
+
+class Risk(enum.StrEnum):
+    """Why the command asks. The value is the effect that it shows."""
+
+    REPLACES_FOREIGN = "the copy would replace data that is not an earlier copy of this source"
+    UPDATES_FOREIGN = "the copy would update the rows with the same key in data that is no earlier copy of this source"
+    EDITED = "the copy would replace rows that somebody else has added or changed since the last copy"
+    CURSOR_LOST = (
+        "the copy would start over and drop the rows that the source no longer has, because the cursor of the earlier "
+        "copy was lost, or belongs to a command with other options"
+    )
+    DROPS_KEPT = (
+        "the copy would drop the rows that earlier copies have kept although the source no longer has them, and any "
+        "that others have added"
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CopyIntent:
+    """What a call is about to do.
+
+    Attributes:
+        request: The `TaskIdentity.request` that a copy of this source leaves.
+        replaces: It starts over, and its result takes the place of all rows.
+        means_to_replace: The user has asked for that. Otherwise the state of the sinks leaves no other way.
+        lacks_cursor: It is incremental, and cannot continue from its state.
+        follows: Its source captures changes.
+        keeps_history: It adds to a history of changes even if it starts over.
+
+    """
+
+    request: str
+    replaces: bool
+    means_to_replace: bool = True
+    lacks_cursor: bool = False
+    follows: bool = False
+    keeps_history: bool = False
+
+
+def list_losses(sinks: Sequence[InspectedSink], intent: CopyIntent) -> list[Loss]:
+    """Return one loss for each kind of risk, with the destinations that it concerns."""
+    tables: dict[Risk, list[str]] = {}
+    for sink in sinks:
+        if risk := _find_risk(sink, intent):
+            tables.setdefault(risk, []).append(describe_sink(sink.table))
+    return [
+        Loss(effect=risk.value, tables=tuple(names), alternative=_offer_alternative(risk, sinks, intent))
+        for risk, names in tables.items()
+    ]
+
+
+def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
+    if not sink.content.has_records:
+        return None
+    identity = sink.identity
+    is_own = identity is not None and identity.request == intent.request
+    if identity is None or not is_own:
+        if files.find_target(sink.table.get("path")):  # a single file has a receipt, which the copier checks
+            return None
+        if intent.replaces and sink.can_replace:
+            return Risk.REPLACES_FOREIGN
+        is_added = sink.can_replace and sink.table.get("mode") == "append"  # Redis overwrites a hash in any mode
+        return None if is_added else Risk.UPDATES_FOREIGN
+    if intent.lacks_cursor and identity.run:
+        return Risk.CURSOR_LOST
+    if not sink.can_replace:
+        return None
+    if intent.replaces and not intent.keeps_history and (identity.keeps_rows or not intent.means_to_replace):
+        return Risk.DROPS_KEPT
+    if intent.replaces and sink.content.is_foreign and not files.find_target(sink.table.get("path")):
+        return Risk.EDITED
+    return Risk.EDITED if sink.is_edited and (intent.replaces or not sink.keeps_rows) else None
+
+
+def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyIntent) -> str | None:
+    if intent.keeps_history:
+        return "a history of changes in this folder is kept, and added to"
+    if risk is Risk.UPDATES_FOREIGN or intent.follows:
+        return None
+    if not any(sink.keeps_rows for sink in sinks):
+        has_keys = all(sink.can_upsert for sink in sinks)
+        return "to update the rows by key and keep the others, add --key COLUMN" if has_keys else None
+    return None if explain_reload_obstacle(sinks) else RELOAD
+
+
+def has_mixed_generations(sinks: Sequence[InspectedSink]) -> bool:
+    """Check whether any next run must replace some of the sinks: they differ, or a start-over was left unfinished."""
+    is_pending = any(sink.content.history.run and sink.content.history.generation < sink.generation for sink in sinks)
+    return is_pending or len({sink.generation for sink in sinks}) > 1
+
+
+def explain_reload_obstacle(sinks: Sequence[InspectedSink]) -> str:
+    """Say why all rows cannot be loaded again by key; "" if they can."""
+    if appending := [sink for sink in sinks if sink.keeps_rows and sink.table.get("mode") != "upsert"]:
+        return f"{describe_sink(appending[0].table)} has no key, so its rows would be doubled"
+    if has_mixed_generations(sinks):
+        return "an earlier copy has started over in some of the tables, or has not finished doing so"
+    return ""

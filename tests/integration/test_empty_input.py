@@ -1,0 +1,314 @@
+"""An empty or failed input never replaces rows by nothing, and a sink's fingerprint notices edits.
+
+Tasks run on a real node, and each destination is read and changed with its own client.
+"""
+
+import contextlib
+import dataclasses
+import gzip
+import sqlite3
+import uuid
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import msgspec
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer as HttpServer
+from deltalake import DeltaTable
+from pymongo import MongoClient
+
+from collect_node import AsyncClient, Unconfirmed
+from collect_node.plugin.testing import FolderRoots, make_context
+from collect_node.schema.tasks import TERMINAL, Run
+from plugins.registry import Registry
+from tests.integration import destinations
+from tests.node.running import RunningNode, wait_until_ready
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.lakes.formats import FORMATS
+from tests.scenarios.mesh import wait_until
+
+pytestmark = pytest.mark.slow
+CSV = b"id,name\n1,a\n2,b\n"
+JSON = b'[{"id": 1, "name": "a"}, {"id": 2, "name": "b"}]'
+JSONL = b'{"id": 1, "name": "a"}\n{"id": 2, "name": "b"}\n'
+PAGE = b"<!DOCTYPE html>\n<html>\n<body>\n<h1>503 Service Unavailable</h1>\n</body>\n</html>\n"
+TABLES = ["sqlite", "duckdb", "postgresql", "mariadb", "sqlalchemy", "mongodb", "delta", "iceberg"]
+UPSERT = {"mode": "upsert", "key": ["id"]}
+
+
+def encode_parquet(ids: list[int]) -> bytes:
+    stream = pa.BufferOutputStream()
+    pq.write_table(pa.table({"id": pa.array(ids, pa.int64())}), stream)
+    return bytes(stream.getvalue())
+
+
+@dataclasses.dataclass
+class Target:
+    """`edit` changes the row with the id 1, and keeps the number of rows."""
+
+    sink: dict[str, Any]
+    read_ids: Callable[[], list[int]]
+    edit: Callable[[], object] | None = None
+
+
+@dataclasses.dataclass
+class Job:
+    client: AsyncClient
+    root: Path
+    name: str
+
+    def write(self, suffix: str, content: bytes) -> str:
+        (self.root / f"{self.name}-in.{suffix}").write_bytes(content)
+        return f"{self.name}-in.{suffix}"
+
+    async def submit(self, source: dict[str, Any], sink: dict[str, Any], **more: Any) -> Run:
+        await self.client.submit_task({"name": self.name, "source": source, "sink": sink, **more})
+        return await self._wait_for_run(None)
+
+    async def run(self, **body: Any) -> Run:
+        return await self._wait_for_run((await self.client.control_task(self.name, "run", body)).started_run)
+
+    async def _wait_for_run(self, run: str | None) -> Run:
+        async def has_ended() -> bool:
+            task = await self.client.get_task(self.name, run=run)
+            return task.state in TERMINAL and task.run is not None and task.run.state in TERMINAL
+
+        await wait_until(has_ended, f"the run of {self.name}", within=120, every=0.02)
+        ended = (await self.client.get_task(self.name, run=run)).run
+        assert ended is not None
+        return ended
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("node")
+
+
+@pytest.fixture(scope="module")
+def node(root: Path) -> Iterator[RunningNode]:
+    with contextlib.closing(RunningNode(root, settings={"network.allow": "127.0.0.1"})) as running:
+        running.run(wait_until_ready(running.app))
+        yield running
+
+
+@pytest.fixture
+async def job(node: RunningNode, root: Path) -> AsyncIterator[Job]:
+    async with AsyncClient([node.url]) as client:
+        yield Job(client, root, f"t{uuid.uuid4().hex}")
+
+
+def run_sqlite(path: Path, statement: str) -> list[Any]:
+    with contextlib.closing(sqlite3.connect(path, isolation_level=None, timeout=60)) as db:
+        return [row[0] for row in db.execute(statement)]
+
+
+def run_duckdb(path: Path | str, statement: str) -> list[Any]:
+    with duckdb.connect(path) as db:
+        return [row[0] for row in db.execute(statement).fetchall()]
+
+
+def build_sql_target(sink: dict[str, Any], run: Callable[[str], list[Any]]) -> Target:
+    return Target(
+        sink | {"table": "orders"},
+        lambda: sorted(map(int, run("SELECT id FROM orders"))),
+        lambda: run("UPDATE orders SET name = 'x' WHERE name = 'a'"),
+    )
+
+
+def build_mongodb_target(url: str) -> Target:
+    destination = destinations.MongoDestination(url)
+
+    def edit() -> None:
+        with MongoClient[dict[str, Any]](destination.sink["url"]) as client:
+            client.get_default_database().orders.update_one({"name": "a"}, {"$set": {"name": "x"}})
+
+    return Target(destination.sink, lambda: [*map(int, destination.read_ids())], edit)
+
+
+def build_file_target(kind: str, path: Path) -> Target:
+    def read_ids() -> list[int]:
+        files = [str(file) for file in path.rglob(f"*.{kind}") if file.stat().st_size]
+        return sorted(int(row) for file in files for row in run_duckdb(":memory:", f"SELECT id FROM '{file}'"))
+
+    def edit() -> None:
+        file = min(path.rglob(f"*.{kind}"))
+        file.write_bytes(file.read_bytes().replace(b"a", b"x"))
+
+    return Target({"plugin": kind, "path": path.name}, read_ids, edit)
+
+
+def build_target(kind: str, root: Path, request: pytest.FixtureRequest | None = None) -> Target:
+    path = root / f"out{uuid.uuid4().hex}"
+    if kind in ("sqlite", "duckdb", "sqlalchemy"):
+        file = path.with_suffix(".duckdb" if kind == "duckdb" else ".db")
+        run = run_duckdb if kind == "duckdb" else run_sqlite
+        sink = {"plugin": "sql", "path": file.name}
+        if kind == "sqlalchemy":
+            sink = {"plugin": kind, "url": f"sqlite+pysqlite:///{file.name}"}
+        return build_sql_target(sink, lambda statement: run(file, statement))
+    if kind in FORMATS:
+        edit = (lambda: DeltaTable(path).update({"name": "'x'"}, predicate="name = 'a'")) if kind == "delta" else None
+        return Target(
+            {"plugin": kind, "path": path.name},
+            lambda: sorted(map(int, FORMATS[kind].read(root, path.name)["id"].to_pylist())),
+            edit,
+        )
+    if kind in ("csv", "jsonl", "parquet"):
+        return build_file_target(kind, path)
+    assert request is not None
+    url = request.getfixturevalue(kind)
+    if kind == "mongodb":
+        return build_mongodb_target(url)
+    database = ScratchDatabase(url)
+    return build_sql_target(
+        {"plugin": "sql", "url": database.url},
+        lambda statement: [next(iter(row.values())) for row in database.fetch_rows(statement)],
+    )
+
+
+@pytest.fixture(params=[*TABLES, "csv", "jsonl", "parquet"])
+def target(request: pytest.FixtureRequest, root: Path) -> Target:
+    return build_target(request.param, root, request)
+
+
+@pytest.fixture
+def table(root: Path) -> Target:
+    return build_target("sqlite", root)
+
+
+async def test_every_sink_keeps_its_rows_and_notices_edits(job: Job, target: Target) -> None:
+    assert (await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, target.sink)).state == "succeeded"
+    job.write("csv", b"id,name\n")
+    assert "the input is empty" in str((await job.run()).error)
+    assert target.read_ids() == [1, 2]
+
+    before = await compute_fingerprint(job, target, "")
+    assert before
+    assert await compute_fingerprint(job, target, before) == before
+    if target.edit is not None:
+        target.edit()
+        assert await compute_fingerprint(job, target, before) not in ("", before)
+
+
+async def compute_fingerprint(job: Job, target: Target, previous: str) -> str:
+    plugin = Registry.from_entry_points().get_sink(target.sink["plugin"])
+    options = msgspec.convert({name: value for name, value in target.sink.items() if name != "plugin"}, plugin.Options)
+    sink = plugin()
+    await sink.initialize(make_context(options, roots=FolderRoots(job.root)))
+    try:
+        return await sink.compute_fingerprint((await job.client.get_task(job.name)).id, previous)
+    finally:
+        await sink.shutdown()
+
+
+async def test_a_compaction_of_a_lake_table_is_not_an_edit(job: Job) -> None:
+    lake = build_target("delta", job.root)
+    await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, lake.sink)
+    before = await compute_fingerprint(job, lake, "")
+    DeltaTable(job.root / lake.sink["path"]).optimize.z_order(["id"])
+    assert await compute_fingerprint(job, lake, "") != before
+    assert await compute_fingerprint(job, lake, before) == before
+
+
+@pytest.mark.parametrize(
+    ("suffix", "good", "failed"),
+    [
+        ("csv", CSV, [b"", b"\n\n", PAGE, b"id,name\n1,a,b\n", "id,name\n1,北京\n".encode("gbk"), b"Bad Gateway"]),
+        ("csv", CSV, [b'{\n"error": "denied"\n}\n', b'<?xml version="1.0"?>\n<Error><Code>NoSuchKey</Code></Error>\n']),
+        ("csv.gz", gzip.compress(CSV, mtime=0), [b"", gzip.compress(b"", mtime=0)]),
+        ("json", JSON, [b"", b"[]", b"{}", b'{"error": "quota"}', b'[{"message": "Not Found", "status": 404}]', PAGE]),
+        ("jsonl", JSONL, [b"", b'{"success": false, "message": "no"}\n', PAGE]),
+        ("parquet", encode_parquet([1, 2]), [b"", encode_parquet([])]),
+        ("xml", b"<r><o><id>1</id></o><o><id>2</id></o></r>", [b"<r/>", b"<Error><Code>AccessDenied</Code></Error>"]),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+async def test_a_failed_export_replaces_nothing(
+    job: Job, table: Target, suffix: str, good: bytes, failed: list[bytes]
+) -> None:
+    source = {"plugin": suffix.partition(".")[0], "path": job.write(suffix, good)}
+    assert (await job.submit(source, table.sink, retry={"attempts": 1})).state == "succeeded"
+    for content in failed:
+        job.write(suffix, content)
+        assert ((await job.run()).state, table.read_ids()) == ("failed", [1, 2]), content
+    job.write(suffix, good)
+    assert (await job.run()).state == "succeeded"
+
+
+async def test_a_failed_response_replaces_nothing(job: Job, table: Target) -> None:
+    bodies = [JSON, b"[]", b"", b'{"code": 401, "message": "Session expired"}', b'{"error": {"type": "busy"}}']
+
+    async def respond(_: web.Request) -> web.Response:
+        return web.Response(body=bodies[0], content_type="application/json")
+
+    app = web.Application()
+    app.router.add_get("/", respond)
+    async with HttpServer(app, host="127.0.0.1") as server:
+        await job.submit({"plugin": "http", "url": str(server.make_url("/"))}, table.sink, retry={"attempts": 1})
+        while bodies[1:]:
+            del bodies[0]
+            assert ((await job.run()).state, table.read_ids()) == ("failed", [1, 2]), bodies[0]
+
+
+@pytest.mark.parametrize(
+    ("sink", "more", "state", "ids"),
+    [
+        ({"mode": "append"}, {}, "succeeded", [1, 2]),
+        (UPSERT, {}, "succeeded", [1, 2]),
+        (UPSERT | {"on_delete": "delete"}, {}, "failed", [1, 2]),
+        (UPSERT | {"on_delete": "soft_delete"}, {}, "failed", [1, 2]),
+        (UPSERT | {"on_delete": "delete"}, {"expect": {"records": 0}}, "succeeded", []),
+        ({}, {"expect": {"records": 0}}, "succeeded", []),
+    ],
+)
+async def test_only_a_run_that_would_remove_rows_fails(
+    job: Job, table: Target, sink: dict[str, Any], more: dict[str, Any], state: str, ids: list[int]
+) -> None:
+    await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, table.sink | sink, **more)
+    job.write("csv", b"")
+    assert ((await job.run()).state, table.read_ids()) == (state, ids)
+
+
+async def test_an_input_that_was_always_empty_goes_on(job: Job) -> None:
+    source = {"plugin": "csv", "path": job.write("csv", b"id,name\n")}
+    assert (await job.submit(source, build_target("parquet", job.root).sink)).state == "succeeded"
+    assert (await job.run()).state == "succeeded"
+
+
+async def test_an_empty_database_table_is_copied_without_a_warning(job: Job, table: Target) -> None:
+    path = job.root / job.write("db", b"")
+    run_sqlite(path, "CREATE TABLE t AS SELECT 1 AS id")
+    await job.submit({"plugin": "sql", "path": path.name, "table": "t"}, table.sink)
+    run_sqlite(path, "DELETE FROM t")
+    run = await job.run()
+    assert (run.state, [*run.warnings], table.read_ids()) == ("succeeded", [], [])
+
+
+async def test_a_table_whose_rows_are_all_rejected_stays_while_the_others_go_on(job: Job, table: Target) -> None:
+    path = job.root / job.write("db", b"")
+    for name in ("orders", "items"):
+        run_sqlite(path, f"CREATE TABLE {name} AS SELECT '1' AS id")
+    source = {"plugin": "sql", "path": path.name, "schema": "main"}
+    cast = [{"plugin": "fields", "types": {"id": "integer"}}]
+    await job.submit(source, table.sink | {"table": "{stream}"}, transform=cast)
+    run_sqlite(path, "UPDATE orders SET id = 'none'")
+    run_sqlite(path, "UPDATE items SET id = '2'")
+    assert "stream orders failed: no row is usable" in str((await job.run()).error)
+    assert (table.read_ids(), run_sqlite(job.root / table.sink["path"], "SELECT id FROM items")) == ([1], [2])
+
+
+async def test_a_repair_from_an_empty_file_needs_a_confirmation(job: Job, table: Target) -> None:
+    source = {"plugin": "csv", "path": job.write("csv", CSV)}
+    await job.submit(source, table.sink | UPSERT | {"on_delete": "delete"})
+    job.write("csv", b"id,name\n")
+    for repair in (job.client.diff, job.client.start_diff):  # the second is refused before it starts
+        with pytest.raises(Unconfirmed, match=r"delete all rows.*orders: 2 rows"):
+            await repair(job.name, repair=True)
+    assert table.read_ids() == [1, 2]
+    assert (await job.client.diff(job.name, repair=True, yes=True)).state == "repaired"
+    assert table.read_ids() == []

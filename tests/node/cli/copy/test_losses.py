@@ -1,0 +1,77 @@
+"""Without a terminal, a copy or a repair that would destroy data changes nothing."""
+
+import contextlib
+import sqlite3
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
+
+pytestmark = pytest.mark.slow
+ROWS = "SELECT id, name FROM t ORDER BY id"
+
+
+def run_sql(file: str, statement: str) -> list[Any]:
+    with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
+        return db.execute(statement).fetchall()
+
+
+def repair_copy(*arguments: str) -> tuple[int, str]:
+    done = subprocess.run(
+        [COMMAND[0], "diff", *arguments, "--repair"], input="", capture_output=True, text=True, check=False
+    )
+    return done.returncode, done.stderr
+
+
+@pytest.fixture
+def _shop() -> None:
+    run_sql("shop.db", "CREATE TABLE t (id integer PRIMARY KEY, name text)")
+    run_sql("shop.db", "INSERT INTO t VALUES (1, 'a'), (2, 'b')")
+
+
+def test_an_empty_file_does_not_replace_a_single_file() -> None:
+    Path("t.csv").write_text("id\n1\n")
+    read_result("t.csv", "copy.csv")
+    Path("t.csv").write_text("id\n")
+    code, message = read_error("t.csv", "copy.csv")
+    assert (code, "--set expect.records=0" in message) == ("empty-input", True)
+    assert Path("copy.csv").read_text() == "id\n1\n"
+
+
+def test_an_edit_is_noticed_also_after_a_failed_copy() -> None:
+    Path("t.csv").write_text("id,name\n1,a\n")
+    read_result("t.csv", "copy.db")
+    Path("t.csv").write_text("")
+    assert "the input is empty" in read_error("t.csv", "copy.db")[1]
+    Path("t.csv").write_text("id,name\n1,b\n")
+    run_sql("copy.db", "UPDATE t SET name = 'mine'")
+    assert "somebody else has added or changed" in read_error("t.csv", "copy.db", code=2)[1]
+    assert run_sql("copy.db", ROWS) == [(1, "mine")]
+
+
+@pytest.mark.usefixtures("_shop")
+def test_kept_rows_survive_a_refresh_a_plain_copy_a_repair_and_a_reload() -> None:
+    arguments = ("shop.db", "copy.db", "--incremental", "id")
+    read_result(*arguments)
+    run_sql("shop.db", "UPDATE t SET id = 0, name = 'late' WHERE id = 1")
+    assert "--reload" in read_error(*arguments, "--full-refresh", code=2)[1]
+    assert "have kept" in read_error("shop.db", "copy.db", code=2)[1]
+    code, message = repair_copy("shop.db", "copy.db")
+    assert (code, "(t: 1 row)" in message, run_sql("copy.db", ROWS)) == (2, True, [(1, "a"), (2, "b")])
+    read_result(*arguments, "--reload")
+    read_result(*arguments)
+    assert run_sql("copy.db", ROWS) == [(0, "late"), (1, "a"), (2, "b")]
+
+
+@pytest.mark.usefixtures("_shop")
+def test_a_repair_neither_unmasks_a_copy_nor_overwrites_its_source() -> None:
+    read_result("shop.db", "copy.db", "--set", 'transform=[{"plugin": "fields", "mask": {"name": "redact"}}]')
+    before = [run_sql(file, ROWS) for file in ("shop.db", "copy.db")]
+    for addresses, reason in ((("shop.db", "copy.db"), "other transforms"), (("copy.db", "shop.db"), "has not copied")):
+        code, message = repair_copy(*addresses)
+        assert (code, reason in message) == (2, True), message
+    assert [run_sql(file, ROWS) for file in ("shop.db", "copy.db")] == before
+    assert run_sql("shop.db", "SELECT name FROM sqlite_master") == [("t",)]
