@@ -62,6 +62,8 @@ def copy_data(
         raise UsageError(f"unknown option {unknown.partition('=')[0]}; `collect copy --help` lists the options")
     if reload and full_refresh:
         raise UsageError("--reload keeps the rows that --full-refresh drops; leave out one of them")
+    if reload and accept_new:
+        raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
     started, result = time.monotonic(), CopyResult(state="failed")
     from node.tuning import freeze_loaded_objects, tune_interpreter
 

@@ -214,11 +214,6 @@ class Copier:
         """Forget the cursor, and upsert all rows into the generation that the destinations have."""
         if obstacle := explain_reload_obstacle(self._list_sinks()):
             raise UsageError(f"--reload: {obstacle}; use --full-refresh, which replaces all rows")
-        self._confirm_losses(replaces=not self._job.adds_records)
-        await self._node.close()
-        remove_state(self._job)
-        self._node = PrivateNode(configure_node(self._job), self._registry, self._job.task, self._job.origin)
-        await self._node.start()
         await self._start_over()
 
     async def _replace_steps(self) -> None:
@@ -306,6 +301,8 @@ class Copier:
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, generation=generation - current, protocol=node.core.protocol)
+        if self._options.reload and not replaces:
+            spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
 

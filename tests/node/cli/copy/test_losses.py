@@ -75,3 +75,15 @@ def test_a_repair_neither_unmasks_a_copy_nor_overwrites_its_source() -> None:
         assert (code, reason in message) == (2, True), message
     assert [run_sql(file, ROWS) for file in ("shop.db", "copy.db")] == before
     assert run_sql("shop.db", "SELECT name FROM sqlite_master") == [("t",)]
+
+
+@pytest.mark.usefixtures("_shop")
+def test_a_reload_still_holds_back_a_new_column() -> None:
+    mask = 'transform=[{"plugin": "fields", "mask": {"name": "redact"}}]'
+    arguments = ("shop.db", "copy.db", "--incremental", "id", "--set", mask)
+    read_result(*arguments)
+    run_sql("shop.db", "ALTER TABLE t ADD backup text DEFAULT 'private'")
+    run_sql("shop.db", "INSERT INTO t (id, name) VALUES (0, 'late')")
+    read_result(*arguments, "--reload")
+    rows = run_sql("copy.db", "SELECT * FROM t")
+    assert (len(rows), "private" in str(rows)) == (3, False)
