@@ -10,7 +10,7 @@ import pytest
 
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_records
-from tests.scenarios.test_kill import SEED
+from tests.scenarios.test_disk import SEED
 
 pytestmark = [pytest.mark.processes, pytest.mark.shared, flights.needs_flights]
 
