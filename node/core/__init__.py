@@ -10,6 +10,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `forecast/`: predicts the next run of a task, and finds unusual runs
 - `quorum/`: leases that need a majority of a slot's replicas
 - `user_facts`: turns submits and other user requests into facts
+- `name_conflicts`: leaves one task running if several regions have accepted the same name
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors
 - `shard_view`: the shards of one run, as sums and page by page
 - `change_view`: the tables and the lag of a task that captures changes

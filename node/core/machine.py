@@ -13,6 +13,7 @@ from collect_node.plugin.changes import SlotSize
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, negotiate_protocol
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
+from node.core.name_conflicts import NameConflicts
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import BundleReport, JobReport
@@ -22,7 +23,6 @@ from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
 from node.core.scheduling.executor import Credit, Executor
-from node.core.scheduling.name_conflicts import NameConflicts
 from node.core.scheduling.sides import InspectPlugin, PluginUse
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward

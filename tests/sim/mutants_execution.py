@@ -8,14 +8,13 @@ import msgspec
 
 from collect_node.plugin import ordering
 from gossip.member import MemberState
-from node.core import user_facts
+from node.core import name_conflicts, user_facts
+from node.core.name_conflicts import NameConflicts
 from node.core.protocol.jobs import JobCounts
-from node.core.scheduling import name_conflicts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
-from node.core.scheduling.name_conflicts import NameConflicts
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun

@@ -10,7 +10,6 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
 - `definitions`, `restarts`: a run keeps its definition, or a successor takes its place
-- `name_conflicts`: leaves one task running if several regions have accepted the same name
 - `dependencies`: when `after` starts a run
 - `past`: what an executor needs to know of earlier runs to check the sinks
 - `pruning`: which old runs are removed, and what is kept of them
