@@ -44,6 +44,7 @@ SERVER_NAMES = frozenset(
         "mysql8",
         "pgbouncer",
         "postgresql",
+        "postgresql18_logical",
         "postgresql_logical",
         "rabbitmq",
         "redis",
@@ -259,16 +260,21 @@ def mysql8(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 # ---- PostgreSQL
 
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
+LOGICAL_SERVERS = ["postgresql_logical", "postgresql18_logical"]
+"""The fixtures for tests of change data capture that depend on the version of the server."""
+_LOGICAL_FLAGS = ("-c", "wal_level=logical", "-c", "max_replication_slots=60", "-c", "wal_writer_delay=10ms")
 
 
 @contextlib.contextmanager
-def run_postgresql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
+def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -> Iterator[str]:
     """Yields its URL without a database. The user postgres has no password, and nobody has that of the user locked.
 
-    The server refuses to run as root, so `folder` must be one that the user postgres can reach.
+    The server refuses to run as root, so `folder` must be one that the user postgres can reach. `server`: the path
+    of the program, if it is not that of the distribution.
     """
     port = port or reserve_ports(1)
-    server, data = find_program("postgres", *map(str, POSTGRESQL)), folder / "data"
+    server = server or find_program("postgres", *map(str, POSTGRESQL))
+    data = folder / "data"
     user = []
     if os.geteuid() == 0:
         shutil.chown(folder, "postgres", "postgres")
@@ -298,9 +304,33 @@ def postgresql() -> Iterator[str]:
 @pytest.fixture(scope="session")
 def postgresql_logical() -> Iterator[str]:
     """A server for logical replication. A new slot waits for all transactions, so other tests must not use it."""
-    flags = ("-c", "wal_level=logical", "-c", "max_replication_slots=60", "-c", "wal_writer_delay=10ms")
-    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *flags) as url:
+    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *_LOGICAL_FLAGS) as url:
         yield url
+
+
+@pytest.fixture(scope="session")
+def postgresql18_logical() -> Iterator[str]:
+    """The same with PostgreSQL 18.
+
+    The user postgres may be unable to reach the clone, for example below /root. So the server runs from hard links in a
+    temporary folder, and finds its libraries relative to itself.
+    """
+    installed = ROOT / ".venv-postgresql18"
+    if not (installed / "bin/postgres").exists():
+        pytest.skip("PostgreSQL 18 is not installed: run `make servers`")
+    with tempfile.TemporaryDirectory() as programs, tempfile.TemporaryDirectory() as folder:
+        Path(programs).chmod(0o755)
+        for part in ("bin", "lib", "share"):
+            shutil.copytree(installed / part, Path(programs, part), symlinks=True, copy_function=_link_or_copy)
+        with run_postgresql(Path(folder), *_LOGICAL_FLAGS, server=f"{programs}/bin/postgres") as url:
+            yield url
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # another file system
+        shutil.copy2(source, target)
 
 
 @pytest.fixture(scope="session")

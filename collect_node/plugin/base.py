@@ -304,7 +304,11 @@ class Source(Plugin[OptionsT]):
         """
 
     async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
-        """Ask how much log the server keeps for a task; None if it keeps none. Called like `release`."""
+        """Ask how much log the server keeps for a task; None if it keeps none.
+
+        It is called like `release`, every few seconds, also while the task does not run. So it may also remove what has
+        begun to harm the server.
+        """
         return None
 
     async def measure_retention(self) -> float | None:

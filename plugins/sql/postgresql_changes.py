@@ -133,9 +133,16 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             await self._name_slot(owner).drop(db)
 
     async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
+        """The node also asks while the task does not run, so this is where an idle publication is kept harmless."""
+        own = self._name_slot(owner, slot)
         async with self.borrow_connection() as db:
-            rows = await db.fetch_rows(_SLOT_SIZE, slot or _derive_slot_name(owner))
+            await self._withdraw_unsafe_tables(db, own)
+            rows = await db.fetch_rows(_SLOT_SIZE, own.name)
         return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
+
+    async def _withdraw_unsafe_tables(self, db: Database, slot: ReplicationSlot) -> None:
+        for text in await slot.withdraw_unsafe_tables(db):
+            await self.context.alert(text, critical=True)
 
     @staticmethod
     def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
@@ -186,6 +193,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             position = None
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:
+            await self._withdraw_unsafe_tables(db, slot)  # first, because the checks below may end the run
             if position is None:
                 await self.require_named_tables(db)
             names = [name for name in await self.list_table_names(db) if not context.changes.get_rules(name).skip]

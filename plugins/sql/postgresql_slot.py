@@ -1,7 +1,8 @@
 """Creates, checks and drops the replication slot and the publication of a task.
 
 The publication lists its tables. `FOR ALL TABLES` would include those without a replica identity, and PostgreSQL would
-then refuse the application's own UPDATE and DELETE on them. A table that loses its identity is taken out again.
+then refuse the application's own UPDATE and DELETE on them. A table that becomes unsafe is taken out again: by a
+running task when it reads the catalogue, and otherwise when the node measures the slot.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -12,7 +13,7 @@ from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.sql.database import PLACEHOLDER, Database
-from plugins.sql.postgresql_catalog import CatalogTable
+from plugins.sql.postgresql_catalog import CatalogTable, read_tables
 
 MIN_VERSION = 130_000
 """The first version that publishes a partitioned table as one."""
@@ -57,13 +58,15 @@ class ReplicationSlot:
 
     async def list_risks(self, db: Database, *, is_temporary: bool) -> list[str]:
         """Name the settings with which a slot can harm the source."""
-        [[limit, standbys]] = await db.fetch_rows(_RISKS)
+        [[limit, standbys, publishes_new]] = await db.fetch_rows(_RISKS, self.publication)
         risks = {
             "max_slot_wal_keep_size is unlimited, so the slot can fill the server's disk while no node reads it; to "
             "limit that, run `ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'; SELECT pg_reload_conf()`": limit == "-1"
             and not is_temporary,
             "synchronous_standby_names has `*`, so commits of the application may wait for this task; name the "
             "standbys there": "*" in standbys,
+            f"the publication {self.publication} includes tables that are created later, so UPDATE and DELETE will "
+            "fail on a new table without a primary key; use a publication that lists its tables": publishes_new,
         }
         return [text for text, applies in risks.items() if applies]
 
@@ -86,6 +89,23 @@ class ReplicationSlot:
             elif error := await self._try_alter(db, f"ADD TABLE ONLY {table.quoted}"):
                 problems[table.name] = f"it could not be published yet: {error}"
         return problems
+
+    async def withdraw_unsafe_tables(self, db: Database) -> list[str]:
+        """Remove the tables on which the task's own publication makes statements fail. Returns an alert for each."""
+        if not self.owns_publication:
+            return []
+        alerts = []
+        for schema, names in await db.fetch_rows(_MEMBERS, self.publication):
+            for table in await read_tables(db, schema, names, self.publication):
+                if table.is_safe_to_publish:
+                    continue
+                action = f"DROP TABLE ONLY {table.quoted}"
+                if error := await self._try_alter(db, action):
+                    remedy = f"run `ALTER PUBLICATION {self.publication} {action}`"
+                    alerts.append(f"table {table.name} must leave the publication; {remedy}. The task cannot: {error}")
+                else:
+                    alerts.append(f"table {table.name} is no longer followed: {table.find_problem()}")
+        return alerts
 
     def explain_unpublished(self, db: Database, table: CatalogTable) -> str:
         statement = f"ALTER PUBLICATION {db.quote_name(self.publication)} ADD TABLE ONLY {table.quoted}"
@@ -145,7 +165,16 @@ SELECT current_setting('server_version_num')::int, current_setting('wal_level'),
        (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> {PLACEHOLDER}::text)
          < current_setting('max_replication_slots')::int
 FROM pg_roles WHERE rolname = current_user"""
-_RISKS = "SELECT current_setting('max_slot_wal_keep_size'), current_setting('synchronous_standby_names')"
+_RISKS = f"""
+SELECT current_setting('max_slot_wal_keep_size'), current_setting('synchronous_standby_names'), EXISTS (
+  SELECT FROM pg_publication WHERE pubname = {PLACEHOLDER}::text AND (puballtables OR EXISTS (
+    SELECT FROM pg_depend WHERE refclassid = pg_publication.tableoid AND refobjid = pg_publication.oid
+       AND classid = to_regclass('pg_catalog.pg_publication_namespace'))))"""
+_MEMBERS = f"""
+SELECT nspname::text, array_agg(relname::text)
+FROM pg_publication JOIN pg_publication_rel ON pg_publication.oid = prpubid
+JOIN pg_class ON pg_class.oid = prrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace
+WHERE pubname = {PLACEHOLDER}::text GROUP BY 1"""
 _PUBLICATION = f"""
 SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate, pubviaroot FROM pg_publication
 WHERE pubname = {PLACEHOLDER}::text"""
