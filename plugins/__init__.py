@@ -28,6 +28,7 @@ Several plugins share these:
 
     selection  filters records by a range or a cursor, and counts those that it leaves out
     boundary   tracks the rows that have the same value as the cursor of an incremental run
+    row_security  makes the rows that PostgreSQL would hide an error
     formats    parses dates and numbers that are not in the standard form
     runs       decides which run replaces which when a sink publishes
     positions  encodes and compares the positions that sinks store, and buffers batches until a commit

@@ -166,6 +166,8 @@ class Source(Plugin[OptionsT]):
         stream_filters: The options that only select among several streams. Changing them restarts no stream.
         planned_bytes: `plan` may set it to the size of what it covers, if reading that twice is cheap and harmless. The
             node may then collect a small run at once, without scheduling its shards.
+        highest_cursor: In an incremental run, `plan` may set it to the highest value of the cursor field in the whole
+            source. So may `collect`, if it has seen all records. The node warns if that is below the task's cursor.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
 
@@ -193,6 +195,7 @@ class Source(Plugin[OptionsT]):
     stream_options: ClassVar[tuple[str, ...]] = ("stream",)
     stream_filters: ClassVar[tuple[str, ...]] = ()
     planned_bytes: int | None = None
+    highest_cursor: Any = None
     source_state: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **keywords: Any) -> None:

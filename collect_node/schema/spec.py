@@ -1,5 +1,6 @@
 """What a user submits: the tables and keys of a task file."""
 
+import re
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -224,6 +225,19 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             True,
         ),
     ] = False
+    dismiss: Annotated[
+        str | list[str],
+        about(
+            "Ids of warnings that the source went back, which are then no longer shown. `rewind` stands for all of "
+            "them, for a source whose newest rows are often deleted.",
+            "rewind-3fa92c",
+        ),
+    ] = ""
+
+    def __post_init__(self) -> None:
+        for name in [self.dismiss] if isinstance(self.dismiss, str) else self.dismiss:
+            if not re.fullmatch(r"(rewind(-[0-9a-f]{6})?)?", name):
+                raise ValueError(f'dismiss has {name[:64]!r}; give the id from the warning, or "rewind" for all')
 
 
 class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -43,6 +43,7 @@ from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.progress import ShardProgress
 from node.execution.records import close_stream
+from node.execution.rewinds import check_rewind
 from node.execution.shared_names import bind_shared_names
 from node.execution.sink_check import explain_lost_commits
 from node.execution.sinks import ShardSinks, is_same_position
@@ -204,6 +205,8 @@ class Pipeline:
         finally:
             await close_stream(stream)
         if self._exhausted:
+            if source.highest_cursor is not None:
+                check_rewind(self._plugins, source.highest_cursor, self._plugins.warn)
             self._sinks.on_source_end(self._read_to, self.progress.letters)
             await self._finish_run()
         await self._commit_last_writes()

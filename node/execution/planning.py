@@ -36,6 +36,7 @@ from node.execution.binding import suggest_name
 from node.execution.first_run import is_small_first_run, publish_small_run
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
+from node.execution.rewinds import check_rewind
 from node.execution.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.sink_check import SinkConflict, verify_sink
 from node.spec import streams
@@ -228,6 +229,7 @@ class RunPlanner:
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         self.step, job = self._source_step, plugins.job
         source.source_state, source.schema = {}, Schema()
+        source.highest_cursor = None
         request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
@@ -237,9 +239,8 @@ class RunPlanner:
         check_shard_keys(shards)
         check_plan_size(shards)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        return FixedPlan(
-            tuple(shards), job.since, dict(source.source_state), schema, (job.stream,) if job.stream else ()
-        )
+        state = {**source.source_state, **check_rewind(plugins, source.highest_cursor, self._plugins.warn)}
+        return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:

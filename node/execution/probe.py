@@ -17,6 +17,7 @@ from node.core.protocol.jobs import Job, JobKey
 from node.execution.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table
+from plugins.row_security import HIDDEN_ROWS
 
 if TYPE_CHECKING:
     from plugins.sql.source import SqlSource
@@ -30,6 +31,7 @@ TEST, LIST = "test-connection", "list-streams"
 MAX_CURSORS = 12
 MAX_COUNTED_ROWS = 1_000_000
 COUNT_TIMEOUT = 4.0
+_UNREADABLE = {"permission": "the user may not read it", HIDDEN_ROWS: "row-level security hides some of its rows"}
 _CHANGE_TIME = re.compile(
     r"(last|date|time|row|system)*(updated?|modified|changed|modstamp|mtime)(at|on|date|time|timestamp|ts|utc)*"
 )
@@ -131,7 +133,7 @@ async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None
                     count = await source.count_small_table(stream.name, 0 if stream.records else MAX_COUNTED_ROWS)
                     stream.records = stream.records or count
                 except CollectError as error:
-                    stream.skipped = "the user may not read it" * (error.code == "permission")
+                    stream.skipped = _UNREADABLE.get(error.code, "")
 
 
 async def _request_base_url(context: PluginContext) -> str:

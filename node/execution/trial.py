@@ -164,6 +164,11 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     ).choose_streams(source)
     result.streams = [*map(describe_stream_plan, chosen)]
     readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
+    errors = [
+        f"stream {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
+    ]
+    if errors and not readable:
+        raise Permanent(errors[0], code="stream")
     if wanted and not readable:
         raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
     return (narrow_to_stream(plugins, stream) for stream in readable)

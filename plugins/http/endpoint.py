@@ -15,7 +15,7 @@ from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
 from plugins.http.options import Endpoint, HttpOptions
-from plugins.http.paging import PageState, Paginator
+from plugins.http.paging import PageState, Paginator, explain_incomplete_page
 from plugins.http.records import extract_items, split_items
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
@@ -68,13 +68,16 @@ class EndpointReader:
             return ApiPage(size=len(response.body))
         self._check_readable(response)
         items = extract_items(response, self._path, first=not state)
-        count = len(items)
-        items, following = self._paging.advance_page(state, response, items)
-        if warning := self._paging.compare_totals(state, following, response, count):
+        if warning := explain_incomplete_page(response, items):
+            self._client.context.warn(warning)
+        taken, following = self._paging.advance_page(state, response, items)
+        if following is None:
+            self._paging.require_whole_answer(response, items)
+        if warning := self._paging.compare_totals(state, following, response, len(items)):
             self._client.context.warn(warning)
         if following is not None and "url" in following:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
-        records, rejected = split_items(items, self._endpoint.columns, text=response.format == "csv")
+        records, rejected = split_items(taken, self._endpoint.columns, text=response.format == "csv")
         await store_response(self._client.context, response)
         return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
 

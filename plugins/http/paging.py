@@ -57,6 +57,10 @@ _NEXT_KEYS = frozenset(
 _HAS_MORE_KEYS = frozenset({"hasmore", "hasnext", "hasnextpage", "hasmoreitems", "moreresults"})
 _TOTAL_KEYS = frozenset({"total", "totalcount", "totalresults", "totalrecords", "totalitems", "@odata.count"})
 """Field names that APIs use for paging, in lower case and without `_` and `-`."""
+_TRUNCATED_KEYS = frozenset({"truncated", "istruncated", "wastruncated", "resultstruncated", "exceededtransferlimit"})
+"""Flags for an answer that was cut off. Some APIs also set them on each page but the last."""
+_INCOMPLETE_KEYS = frozenset({"incompleteresults", "incompletesearch", "partialresults", "timedout"})
+"""Flags for a page that lacks records, whatever pages follow."""
 _TOTAL_HEADERS = frozenset({"X-Total-Count", "X-Total", "X-WP-Total"})
 
 
@@ -121,6 +125,15 @@ class Paginator:
                 "example with window. If the total is wrong, say with the option has_more when the pages end"
             )
         return ""
+
+    def require_whole_answer(self, response: HttpResponse, items: list[Any]) -> None:
+        """Raise Permanent if the last page says that it was cut off, unless the task wants only one page."""
+        if self.kind != "once" and (flag := _find_flag(response, items, _TRUNCATED_KEYS)):
+            raise Permanent(
+                f"{response.request}: the API has truncated its answer ({flag} = true); set next, place {{page}} or "
+                '{offset}, or ask for less at once, for example with window. If this part is enough, set next = ""',
+                code="paging",
+            )
 
     def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""
@@ -212,6 +225,26 @@ class Paginator:
             f"{response.request}: the response says that there is more ({hint}), but {problem}{alternative}",
             code="paging",
         )
+
+
+def explain_incomplete_page(response: HttpResponse, items: list[Any]) -> str:
+    """Return a warning if the response says that it lacks records; otherwise ""."""
+    flag = _find_flag(response, items, _INCOMPLETE_KEYS)
+    return flag and f"the API says that its answer lacks records ({flag} = true); ask for less at once, or run again"
+
+
+def _find_flag(response: HttpResponse, items: list[Any], names: frozenset[str]) -> str:
+    """Return the path of such a flag that is true, or "". The fields of a record do not count."""
+    objects = [("", response.document)]
+    for prefix, node in objects:
+        if not isinstance(node, dict) or (items and node is items[0]):
+            continue
+        for key, value in node.items():
+            if value is True and key.lower().replace("_", "").replace("-", "") in names:
+                return f"{prefix}{key}"
+            if prefix.count(".") < 2:
+                objects.append((f"{prefix}{key}.", value))
+    return ""
 
 
 def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | None) -> Iterator[tuple[str, Any]]:

@@ -11,6 +11,7 @@ the next run, which is only safe if their times have a zone and can be compared 
 
 import re
 from collections.abc import Mapping
+from typing import Any
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.ordering import get_column
@@ -42,6 +43,11 @@ class TimeFilter:
         self.layout = layouts.get(self.field, layout)
         self._context, self._server_filters = context, server_filters
         self._filter: selection.RecordFilter | None = None
+        self._highest = ordering.MaxValue()
+
+    def get_highest_value(self) -> Any:
+        """Return the highest value of the field in all pages so far; None if the API selects the records."""
+        return self._highest.to_cursor(text=ordering.is_text_cursor(self.since))
 
     def filter_batch(self, batch: Batch) -> None:
         """Leave out the records of a batch that the run did not ask for."""
@@ -49,6 +55,9 @@ class TimeFilter:
             return
         self._filter = self._filter or self._build_filter(list(batch.records))
         batch.max_cursor = self._filter.find_max_cursor(batch.records)
+        if self.is_open_ended and not self._server_filters:
+            values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
+            self._highest = self._highest.include_values(values)
         batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
 
     def cap_cursor(self, batch: Batch, began: str) -> None:

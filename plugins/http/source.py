@@ -140,6 +140,8 @@ class HttpSource(Source[HttpOptions]):
                     batch.end = {**batch.end, "as": selection.layout}
                 batch.start, position = position, batch.end
                 yield batch
+        if context.resume is None:
+            self.highest_cursor = selection.get_highest_value()
 
     async def _read_batches(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
         """Yield the pages from `position` on. The caller sets `start` of each batch."""

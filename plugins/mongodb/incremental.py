@@ -86,8 +86,8 @@ class WindowFilter:
         batch.max_cursor = "" if group.value is None else None
 
 
-async def find_upper_bound(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
-    """Return the highest value of the field, but at least the cursor."""
+async def find_highest_value(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
+    """Return the highest value of the field from `since.value` on, or None if there is none."""
     field = since.field
     unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
     candidates = [user_filter, match_range_superset(field, since.value), unusable]
@@ -96,7 +96,7 @@ async def find_upper_bound(collection: Collection, user_filter: MongoFilter, sin
     steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
     async for page in _decode_batches(await collection.aggregate_raw_batches(steps)):
         maxima |= {row["_id"]: row["value"] for row in page}
-    is_new = ordering.build_cursor_filter(since.value)
+    is_new = ordering.build_cursor_filter(since.value, inclusive=True)
     is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     tracker = ordering.MaxValue().include_values(
         value for kind, value in maxima.items() if kind not in _TEXT_TYPES and is_new(value)
@@ -106,8 +106,7 @@ async def find_upper_bound(collection: Collection, user_filter: MongoFilter, sin
         async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
             values = ordering.get_column(page, field)
             tracker = tracker.include_values(value for value in values if is_new(value) and not is_future(value))
-    bound = tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
-    return since.value if bound is None else bound
+    return tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
 
 
 async def find_boundary_documents(

@@ -33,11 +33,12 @@ from collect_node.plugin import (
     Since,
     Source,
     Stream,
+    ordering,
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
-from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
+from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_highest_value
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
 from plugins.mongodb.types import TYPED_OPTIONS, infer_schema, mark_native_fields
@@ -171,7 +172,7 @@ class MongoSource(Source[MongoSourceOptions]):
     ) -> Sequence[CursorWindow | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
         max_time = find_future_limit(self.context.clock())
-        window = CursorWindow(await find_upper_bound(collection, self._user_filter, since, max_time), max_time)
+        window = CursorWindow(await self._find_upper_bound(collection, since, max_time), max_time)
         if since.keyed:
             return [window]
         last = msgspec.convert(request.source_state.get(collection.name, ()), BoundaryState)
@@ -186,6 +187,15 @@ class MongoSource(Source[MongoSourceOptions]):
             window, bound=boundary.end, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
+
+    async def _find_upper_bound(self, collection: Collection, since: Since, max_time: str) -> Any:
+        """Return the highest value of the field, but at least the cursor. Sets `highest_cursor`."""
+        highest = await find_highest_value(collection, self._user_filter, since, max_time)
+        self.highest_cursor = highest
+        if highest is None and since.value is not None:
+            self.highest_cursor = await find_highest_value(collection, self._user_filter, Since(since.field), max_time)
+        is_new = highest is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(highest))
+        return highest if is_new else since.value
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         with translate_mongo_errors(self.options):

@@ -74,6 +74,11 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             removed = last.number - count
             start = _StreamPosition("0-0", removed) if options.initial_snapshot else last
             current = _StreamPosition(*checkpoint) if checkpoint else start
+            if _parse_id(last.id) < _parse_id(current.id):  # deleting entries never lowers the last id
+                self.context.warn(
+                    "the source went back: the stream was restored or created anew, and its entries up to the id "
+                    f"{current.id} are missed; to copy all entries again, run `{self.context.refresh_command}`"
+                )
             if checkpoint is None or removed > current.number:
                 lost = [Dropped(REMOVED, removed - current.number, expected=True)]
                 current = current._replace(number=max(removed, current.number))

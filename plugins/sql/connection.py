@@ -20,6 +20,7 @@ from collect_node.plugin.options import (
 )
 from plugins.net import get_route, is_command, resolve_host
 from plugins.option_kinds import LOGIN
+from plugins.row_security import AllowHiddenRows
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool
 from plugins.sql.server import ServerDatabase
@@ -101,6 +102,11 @@ class SqlOptions(PluginOptions, kw_only=True):
             yield report_ignored("tls", "on a database that is a file")
 
     @property
+    def accepts_hidden_rows(self) -> bool:
+        """Whether row-level security may hide rows. A source that follows a log has no such option."""
+        return False
+
+    @property
     def parsed_url(self) -> DatabaseUrl:
         return parse_database_url(self.url or self._choose_file_dialect().prefix + self.path)
 
@@ -112,18 +118,38 @@ class SqlOptions(PluginOptions, kw_only=True):
         )
 
 
+class SqlTableOptions(SqlOptions, kw_only=True):
+    """The options of the source and the sink `sql`."""
+
+    allow_hidden_rows: AllowHiddenRows = False
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.allow_hidden_rows and "postgresql" not in self.parsed_url.dialect.schemes:
+            yield report_ignored("allow_hidden_rows", "unless the database is PostgreSQL")
+
+    @property
+    def accepts_hidden_rows(self) -> bool:
+        return self.allow_hidden_rows
+
+
 def list_database_files(options: SqlOptions) -> tuple[str, ...]:
     """List the files that the node must allow."""
     return tuple(filter(None, [options.parsed_url.path]))
 
 
 async def connect_database(
-    context: PluginContext, *, target: str = "", pooled: bool = True, replication: bool = False
+    context: PluginContext,
+    *,
+    target: str = "",
+    pooled: bool = True,
+    replication: bool = False,
+    allow_hidden_rows: bool = False,
 ) -> Database:
     """Connect to the database of the options. `target`, `replication`: see `ConnectionSettings`.
 
     Without `pooled` the connection is a new one, and is never used again. Use that if its session may be changed, for
-    example by a query of the user.
+    example by a query of the user. `allow_hidden_rows`: accept row-level security whatever the options say.
     """
     options: SqlOptions = context.options
     url = options.parsed_url
@@ -139,6 +165,7 @@ async def connect_database(
         route=get_route(context.network),
         replication=replication,
         alert=context.alert if url.path else None,
+        allow_hidden_rows=allow_hidden_rows or bool(target) or options.accepts_hidden_rows,
     )
     if not (pooled and url.host and isinstance(db := settings.create_database(), ServerDatabase)):
         return await _open_connection(settings, context.network)

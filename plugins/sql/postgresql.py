@@ -20,6 +20,7 @@ from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
+from plugins import row_security
 from plugins.sql import postgresql_copy, postgresql_types, postgresql_values
 from plugins.sql.database import (
     ALIAS,
@@ -296,6 +297,7 @@ class Postgresql(ServerDatabase):
             "application_name": f"{APPLICATION_NAME} {self._settings.url.application_name}".strip(),
         }
         local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in variables.items())
+        local += f"; {row_security.format_row_security(allow_hidden_rows=self._settings.allow_hidden_rows)}"
         if self._lock_key:
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard_call():
@@ -707,6 +709,8 @@ class Postgresql(ServerDatabase):
         if state == LOCK_TIMEOUT:
             self._blocked = True
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if getattr(error, "server_source_function", None) == row_security.SERVER_FUNCTION:
+            return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
         text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)

@@ -25,6 +25,7 @@ from collect_node.plugin import CollectContext, CollectError, Permanent, PluginC
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
 from collect_node.plugin.options import InvalidOption, about
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.row_security import HIDDEN_ROWS
 from plugins.sql import pgoutput, postgresql_catalog, relation
 from plugins.sql.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.connection import connect_database
@@ -434,7 +435,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return infos
 
     async def describe_relation(self, db: Database, table: str) -> Relation:
-        key = next((at.key for at in await self._read_tables(db, [table])), [])
+        tables = await self._read_tables(db, [table])
+        key = tables[0].key if tables else []
+        if problem := next((known.find_problem() for known in tables if known.hides_rows), ""):
+            raise Permanent(f"table {table}: {problem}", code=HIDDEN_ROWS)  # the log would not hide them
         described = await relation.describe_table(db, self.options.schema, table, key, children=False)
         generated = (await db.read_write_rules(self.options.schema, table)).generated
         columns = {name: column for name, column in described.columns.items() if name not in generated}

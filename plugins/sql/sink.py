@@ -42,7 +42,7 @@ from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager, index_columns
-from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.copies import TableCopy
 from plugins.sql.database import Database
 from plugins.sql.fitting import parse_column_type
@@ -77,7 +77,7 @@ MAX_COMMIT_ATTEMPTS = 5
 """Attempts at a commit that conflicts with other transactions."""
 
 
-class SqlSinkOptions(SqlOptions):
+class SqlSinkOptions(SqlTableOptions):
     table: Annotated[
         str,
         about(
@@ -129,7 +129,7 @@ class SqlSinkOptions(SqlOptions):
 class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
-    operational_options = OPERATIONAL_OPTIONS
+    operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}
     defining_options = frozenset({"table", "schema", "types", "on_delete", "url", "path", "engine"})
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = separates_sites = True
@@ -316,7 +316,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         schema, name = self.options.schema, self.options.table
         if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             return SinkContent()
-        db = await connect_database(self.context)
+        db = await connect_database(self.context, allow_hidden_rows=True)
         try:
             exists = await db.describe_table(schema, name) is not None
             has_rows = exists and bool(await db.fetch_rows(f"SELECT 1 FROM {db.quote_table(schema, name)} LIMIT 1"))  # noqa: S608 -- quoted

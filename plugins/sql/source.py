@@ -38,11 +38,12 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
+from plugins.row_security import HIDDEN_ROWS
 from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
 from plugins.sql import consistency, relation
 from plugins.sql.batches import BatchReader
 from plugins.sql.choice import is_natively_ordered
-from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.cursor_boundary import find_max_value
 from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
 from plugins.sql.horizon import PendingBound, find_horizon
@@ -68,7 +69,7 @@ PROBED_FIELDS_KEY = "fields of {}"
 _SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
 
-class SqlSourceOptions(SqlOptions):
+class SqlSourceOptions(SqlTableOptions):
     table: Annotated[str | None, about("A table or view.", "orders")] = None
     schema: Annotated[
         str | None,
@@ -117,7 +118,7 @@ class SqlSource(Source[SqlSourceOptions]):
 
     declares_fields = True
     modes = frozenset({"full", "incremental", "range"})
-    operational_options = OPERATIONAL_OPTIONS | {"snapshot"}
+    operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows", "snapshot"}
     defining_options = frozenset({"table", "schema", "exclude", "query", "key", "stream", "url", "path", "engine"})
     default_batch_records = 500  # more do not fit into the cache of a core
     columnar = True
@@ -151,7 +152,14 @@ class SqlSource(Source[SqlSourceOptions]):
         db, schema = await self._ensure_connected(), self.options.schema
         streams = []
         for name, records in (await db.list_tables(schema)).items():
-            if table := await db.describe_table(schema, name):
+            try:
+                table = await db.describe_table(schema, name)
+            except Permanent as error:
+                if error.code != HIDDEN_ROWS:
+                    raise
+                streams.append(Stream(name=name, records=records))
+                continue
+            if table:
                 fields, key = tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
                 streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
@@ -242,6 +250,7 @@ class SqlSource(Source[SqlSourceOptions]):
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
             values.append(await find_max_value(db, adapted, request, since, max_time))
         top = functools.reduce(ordering.pick_higher, values)
+        self.highest_cursor = top
         if top is None:
             return UpperBound(since.value, max_time)
         if since.lag:  # the overlap stays at the cursor if the newest rows were deleted

@@ -211,6 +211,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     `route`: the SSH tunnel and the TLS files of a named connection.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
+    `allow_hidden_rows`: row-level security may hide rows; see `plugins.row_security`.
     """
 
     url: DatabaseUrl
@@ -223,6 +224,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     route: Route = DIRECT
     replication: bool = False
     alert: RaiseAlert | None = None
+    allow_hidden_rows: bool = False
 
     def __post_init__(self) -> None:
         tls = choose_tls_mode(self.tls, self.url.tls)

@@ -14,6 +14,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
+from plugins import row_security
 from plugins.net import get_route, is_command
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ class SqlAlchemyOptions(PluginOptions, kw_only=True):
     timeout: Annotated[float, about("Seconds to wait for one batch, commit or publication.", 600, gt=0, le=86_400)] = (
         3600.0
     )
+    allow_hidden_rows: row_security.AllowHiddenRows = False
 
     def __post_init__(self) -> None:
         require_package("url", "sqlalchemy", "sqlalchemy")
@@ -103,6 +105,7 @@ class DriverConnection:
     async def iterate(self, function: "Callable[[sa.Connection], Generator[T, None, None]]") -> AsyncGenerator[T, None]:
         """Yield the items of a generator, which must not be None."""
         db = await self._connect()
+        await self._call(self.set_row_security, db)
         items = function(db)
         try:
             while (item := await self._call(next, items, None)) is not None:
@@ -111,6 +114,11 @@ class DriverConnection:
             if self._thread is not None:
                 self._thread.submit(items.close)
                 self._thread.submit(db.rollback)
+
+    def set_row_security(self, db: "sa.Connection") -> None:
+        """Decide whether the open transaction may read a table whose rows are partly hidden. `iterate` calls it."""
+        if db.dialect.name == "postgresql":
+            db.exec_driver_sql(row_security.format_row_security(allow_hidden_rows=self._options.allow_hidden_rows))
 
     async def close(self) -> None:
         """Close the connection. A statement that hangs is left to end by itself."""
@@ -202,6 +210,8 @@ class DriverConnection:
             yield
         except (sa.exc.SQLAlchemyError, ValueError) as error:  # drivers raise the latter for a value out of range
             text = self._describe_error(error)
+            if _is_row_security_error(getattr(error, "orig", None)):
+                raise row_security.build_hidden_rows_error(self._label, text.partition(" HINT:")[0]) from None
             is_lost = getattr(error, "connection_invalidated", False) or isinstance(error, sa.exc.OperationalError)
             is_temporary = is_lost or (_TEMPORARY.search(text) and not isinstance(error, sa.exc.IntegrityError))
             kind: type[CollectError] = Retryable if is_temporary else Permanent
@@ -211,6 +221,12 @@ class DriverConnection:
 def describe_error(error: Exception, password: str | None = None) -> str:
     text = " ".join(str(getattr(error, "orig", None) or error).split())
     return (text.replace(password, "***") if password else text)[:500]
+
+
+def _is_row_security_error(error: Exception | None) -> bool:
+    """Psycopg has the function of the server in `diag`, and pg8000 in the text."""
+    function = getattr(getattr(error, "diag", None), "source_function", None)
+    return row_security.SERVER_FUNCTION in (function or str(error))
 
 
 def _parse_url(options: SqlAlchemyOptions) -> "sa.URL":

@@ -49,7 +49,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
     """Tables of other SQL databases, through SQLAlchemy. Tested with Firebird."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    operational_options = frozenset({"password", "timeout", "url.user"})
+    operational_options = frozenset({"allow_hidden_rows", "password", "timeout", "url.user"})
     defining_options = frozenset({"url", "schema", "table", "types", "on_delete"})
     typed = refuses_at_commit = stages_runs = mirrors_changes = separates_sites = True
     list_hosts = staticmethod(list_hosts)

@@ -17,7 +17,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.boundary import BoundaryState, find_future_limit
+from plugins.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
     declares_fields = True
     modes = frozenset({"full", "incremental"})
-    operational_options = frozenset({"password", "timeout", "url.user"})
+    operational_options = frozenset({"allow_hidden_rows", "password", "timeout", "url.user"})
     defining_options = frozenset({"url", "schema", "table"})
     stream_options = ("table",)
     deterministic = False
@@ -79,7 +79,13 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
             return [ShardPlan(key="0", restarts=True)]
         name, max_time = self.options.table or request.stream, find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
-        end, boundary = await self._db.run(lambda _: table.open_cursor(since).plan_window(max_time, last))
+
+        def plan_window(db: "sa.Connection") -> tuple[Any, BoundaryPlan]:
+            self._db.set_row_security(db)
+            return table.open_cursor(since).plan_window(max_time, last)
+
+        end, boundary = await self._db.run(plan_window)
+        self.highest_cursor = end["cursor"]
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):
@@ -100,4 +106,5 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
         if not (name := self.options.table or stream):
             raise Permanent("this source cannot combine several tables into one stream; set table", code="options")
+        self._db.set_row_security(db)
         return TableReader(db, self.context, name)

@@ -20,9 +20,10 @@ from node.execution.trial import Sample
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
 from tests.scenarios.test_replication import Server
-from tests.servers import run_postgresql
+from tests.servers import LOGICAL_SERVERS, run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
+on_each_version = pytest.mark.parametrize("server_name", LOGICAL_SERVERS)
 ACCOUNTS, BALANCE = 300, 100
 BANK = f"""
 CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL, photo text NOT NULL);
@@ -110,8 +111,18 @@ async def start_replication(server: str, folder: Path, nodes: str = "a") -> Asyn
 
 
 @pytest.fixture
-async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
-    async with start_replication(postgresql_logical, tmp_path) as replication:
+def server_name() -> str:
+    return "postgresql_logical"
+
+
+@pytest.fixture
+def logical_server(request: pytest.FixtureRequest, server_name: str) -> str:
+    return str(request.getfixturevalue(server_name))
+
+
+@pytest.fixture
+async def task(logical_server: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(logical_server, tmp_path) as replication:
         yield replication
 
 
@@ -140,6 +151,7 @@ def generate_transaction(chance: random.Random) -> str:
     return f"BEGIN; {'; '.join(statements)}; {'ROLLBACK' if chance.random() < 0.1 else 'COMMIT'}"
 
 
+@on_each_version
 async def test_values_from_the_log_equal_those_of_the_table(task: Replication) -> None:
     columns = ", ".join(f"c{index} {name}" for index, name in enumerate(TYPES))
     rows = [", ".join(f"'{values[min(n, len(values) - 1)]}'" for values in TYPES.values()) for n in range(2)]
@@ -199,6 +211,7 @@ async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.
             assert copied == count_rows(task.source, "SELECT * FROM {}", table), table
 
 
+@on_each_version
 async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> None:
     names = ["added", "filled", "rewritten", "renamed", "swapped", "rekeyed", "emptied", "pingpong", "readded"]
     await task.run_task(
@@ -228,6 +241,7 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
     assert task.sink.read_table("later") == [{"id": 1, "note": None}]
 
 
+@on_each_version
 async def test_changes_of_partitions_and_types_lead_to_a_load(task: Replication) -> None:
     names = ["filled", "reattached", "brief", "emptied"]
     await task.run_task(

@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin import CollectError
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, Task
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS
@@ -69,6 +70,11 @@ def _can_continue(reader: TaskReader) -> bool:
     run = reader.describe_task().run
     is_temporary = any(error.code.startswith(TEMPORARY_CODES) for error in reader.list_errors())
     return have_steps_failed(reader) or bool(run and run.error and is_temporary)
+
+
+def _has_other_settings(stored: TaskSpec, given: TaskSpec) -> bool:
+    """Compare the settings that may differ between two calls with the same state."""
+    return (stored.steps, stored.expect.dismiss) != (given.steps, given.expect.dismiss)
 
 
 class Copier:
@@ -173,7 +179,7 @@ class Copier:
         )
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
         self._confirm_single_files()
-        if reader is not None and reader.effective.spec.steps != job.task.spec.steps:
+        if reader is not None and _has_other_settings(reader.effective.spec, job.task.spec):
             await self._replace_steps()
             reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]

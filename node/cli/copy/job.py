@@ -94,6 +94,10 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
             is_moved = section is not source and "steps" not in table  # a step needs the file in its place
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
     load = {key: value for key, value in table.items() if key != "steps"}  # a corrected step keeps the state
+    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # so does a dismissed warning
+        load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
+        if not load["expect"]:
+            del load["expect"]
     folder = files.locate_state_folder() / "copies" / files.hash_value(load)
     if any(sink.get("path") == addresses.STANDARD_STREAM for sink in sinks) and not _continues_output(table):
         folder = scratch / folder.name  # what was printed cannot be continued

@@ -39,6 +39,8 @@ _ARGUMENT_REWRITES = [
     (r"service_account_key in the table gcs", "GOOGLE_APPLICATION_CREDENTIALS"),
     (r"set the new host_key in the table sftp", "update ~/.ssh/known_hosts or SSH_HOST_KEY"),
     (r"set expect\.records = (\d+)", r"add --set expect.records=\1"),
+    (r'set expect\.dismiss = "([\w-]+)"', r"add --set expect.dismiss=\1"),
+    (r"(\b(source|sink)\b.*)set allow_hidden_rows = true", r"\1add --set \2.allow_hidden_rows=true"),
     (r"set the option min_age = 0", "add --set source.min_age=0"),
     (r"set the region in the table s3", "set AWS_REGION"),
     (

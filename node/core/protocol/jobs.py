@@ -113,6 +113,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
+    `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
     """
 
     key: JobKey
@@ -162,6 +163,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     skipped: int = 0
     had_records: bool = False
     fingerprints: bool = False
+    cursor: Any = None
 
     @property
     def sink_run(self) -> str:

@@ -20,6 +20,7 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
         mode=stream.mode,
         generation=stream.generation,
         since=None if stream.since is None else Since(stream.cursor_field, *stream.since),
+        cursor=stream.cursor if stream.cursor_field else None,
         replaces=stream.mode == "full" or stream.refreshes,
         replaced=None,
         past=job.past and _narrow_past(job.past, stream, state),

@@ -376,6 +376,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         range=_to_range(spec.range) if spec.range is not None else None,
         ranges=tuple((a, b) for a, b in run.ranges),
         since=run.lower_bound,
+        cursor=None if spec.incremental is None else find_cursor(task, run.generation),
         hints={"shards": limits.shards or SHARDS_PER_NODE * max(1, nodes)},
         plan=None if shard is run.step or run.solo else ShardPlan(**structs.asdict(shard.plan)),
         resume=shard.position,

@@ -6,7 +6,8 @@ errors, only fixed phrases and the names in the task itself are reported. Warnin
 """
 
 import re
-from collections.abc import Iterator, Mapping
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -14,12 +15,13 @@ from collect_node.plugin import Source
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ErrorEntry, Task
+from node.execution import rewinds
 from node.spec.units import format_duration
 
 _SETUP_CODES = frozenset({
     "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
-    "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout", "tls",
-    "unreachable",
+    "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout",
+    "tls", "unreachable",
 })  # fmt: skip
 _LOG_SOURCES = ("postgresql-changes", "mysql-changes")
 """Their errors with the code "server" list the settings that the server lacks."""
@@ -121,12 +123,25 @@ def _list_warnings(task: Task) -> Iterator[str]:
             yield f"the table {table.name} is no longer followed; {where}"
     if (run := task.run) is not None:
         yield from (f"the last run is unusual: {anomaly.cause}" for anomaly in run.anomalies)
-        if run.warnings:
-            yield f"the last run has {format_count(len(run.warnings), 'warning')}; {where}"
+        if count := sum(not rewinds.WARNING.match(text) for text in run.warnings):
+            yield f"the last run has {format_count(count, 'warning')}; {where}"
         if run.records.changed_values:
             yield f"some values of the last run were not stored exactly; {where}"
         if not all(map(_ROUTINE_DROP.search, run.records.dropped)):
             yield f"the source has left out some records of the last run; {where}"
+
+
+def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
+    """Say which streams went back. `earlier`: the last result, which holds until another run has checked the source."""
+    if task.run is None or task.run.state not in ("succeeded", "partial"):
+        return earlier
+    texts = []
+    for match in filter(None, map(rewinds.WARNING.match, task.run.warnings)):
+        only = f" --stream {shlex.quote(match['stream'])}" if match["stream"] else ""
+        texts.append(
+            f"{match[0]} to copy all rows again, run `collect run {task.name} --site SITE --full-refresh{only}`"
+        )
+    return texts
 
 
 def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, float | None]) -> str:

@@ -11,7 +11,7 @@ import hashlib
 import math
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -28,7 +28,7 @@ from node.core.user_facts import split_submit
 from node.problems import Refused
 from node.remote.traits import build_buffer_table
 from node.service import ServiceHost
-from node.services.upstream.reports import describe_task
+from node.services.upstream.reports import describe_task, list_rewinds
 from node.services.upstream.state import LocalTask, SiteState
 from node.source_slots import SourceReleases
 from node.spec.assignments import check_assignment, derive_local_name
@@ -72,6 +72,7 @@ class AssignedTasks:
         """Removed task -> what it has left at its source."""
         self._released_at: dict[str, float] = {}
         self._errors: dict[str, ErrorEntry] = {}
+        self._rewinds: dict[str, Sequence[str]] = {}
         self._context: SpecContext | None = None
         self._checked: dict[str, CheckedSpec | str] = {}
 
@@ -97,6 +98,7 @@ class AssignedTasks:
     async def _read_tasks(self) -> None:
         listed = await self._host.rpc.call_local(ListAssignedTasks())
         self.tasks = {task.id: task for task, _ in listed}
+        self._rewinds = {task.id: list_rewinds(task, self._rewinds.get(task.id, ())) for task, _ in listed}
         # While the next run of a failed task has not failed too, the earlier error still applies.
         kept = {task.id: self._errors.get(task.id) for task, _ in listed if task.last_error}
         self._errors = {task.id: known for task, error in listed if (known := error or kept.get(task.id))}
@@ -293,6 +295,7 @@ class AssignedTasks:
             report = TaskReport(task=assignment.task, state="paused" if assignment.paused else "pending")
         else:
             report = describe_task(assignment.task, self.tasks[local.id], self._errors.get(local.id))
+            report.warnings[:0] = self._rewinds.get(local.id, ())
             if local.has_new_alert or local.alert_until > time.time():
                 report.warnings.insert(0, _ALERTED)
             report.warnings += filter(None, [local.notice])

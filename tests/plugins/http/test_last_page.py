@@ -5,8 +5,10 @@ from typing import Any
 
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
+from plugins.http.source import HttpSource
 from tests.plugins.http_server import ITEMS, FakeApi, serve_api
 
 IDS = [item["id"] for item in ITEMS]
@@ -102,3 +104,30 @@ async def test_a_server_that_stops_before_its_total_fails(api: FakeApi, place: s
     with pytest.raises(Permanent, match="total = 10"):
         await api.collect_ids(records="items", params={"at": place})
     assert await api.collect_ids(records="items", params={"at": place}, has_more="length(items) > `0`") == IDS[:6]
+
+
+@pytest.mark.parametrize(
+    "flag", [{"truncated": True}, {"meta": {"isTruncated": True}}, {"exceededTransferLimit": True}]
+)
+async def test_a_truncated_answer_fails_unless_it_is_enough(api: FakeApi, flag: dict[str, Any]) -> None:
+    serve_pages(api, lambda _: {"items": ITEMS, **flag})
+    with pytest.raises(Permanent, match="has truncated its answer"):
+        await api.collect_ids(records="items", params={"at": 0})
+    assert await api.collect_ids(records="items", params={"at": 0}, next="") == IDS
+
+
+async def test_a_flag_of_an_earlier_page_or_of_a_record_is_no_truncation(api: FakeApi) -> None:
+    serve_pages(api, lambda start: {"items": ITEMS[start : start + 4], "truncated": start + 4 < len(ITEMS)})
+    assert await api.collect_ids(records="items", params={"at": "{offset}"}) == IDS
+    serve_pages(api, lambda _: {"id": 1, "truncated": True})
+    assert await api.collect_ids(params={"at": 0}) == [1]
+
+
+async def test_an_incomplete_page_is_reported(api: FakeApi) -> None:
+    serve_pages(api, lambda _: {"items": ITEMS, "incomplete_results": True})
+    warnings: list[str] = []
+    context = (await api.make_source(records="items", params={"at": 0})).context
+    source = HttpSource()
+    await source.initialize(replace(context, warn=warnings.append))
+    await source.check_connection()
+    assert "incomplete_results" in warnings[0]
