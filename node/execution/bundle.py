@@ -16,14 +16,16 @@ Invariant: each member is named in exactly one `BundleProgress`, as done or as l
 import asyncio
 import functools
 import math
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Source
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Sink, Source
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.execution.empty_input import replaces_rows
 from node.execution.job import build_failure_fields
 from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import JobPlugins, PluginHost
@@ -78,13 +80,16 @@ class BundleRun:
         self._run_summary = plugins.build_summary(0, ("0",), 0)
         self._committed = _EMPTY_BATCH
         self._turn_started = self._host.monotonic()
-        self._done: dict[tuple[int, int], list[JobKey]] = {}
+        self._replaces_rows = replaces_rows(plugins, 0) and self._sink_class.read_content is not Sink.read_content
+        self._done = defaultdict[tuple[int, int], list[JobKey]](list)
         self._left: list[JobKey] = []
 
     def take_progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
         """Return the progress since the previous call. With `last`, all members that have not started leave."""
         done = [(JobCounts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
-        left, self._left, self._done = self._left, [], {}
+        left = self._left
+        self._left = []
+        self._done.clear()
         if last:
             left += self.waiting
             self.waiting.clear()
@@ -134,7 +139,7 @@ class BundleRun:
             return self._build_final_report(key, **build_failure_fields(error, step, self.plugins, self._host))
         if control.stop_reason is not None:
             return self._build_final_report(key, state="done")
-        self._done.setdefault((records, self._committed.bytes), []).append(key)
+        self._done[records, self._committed.bytes].append(key)
         self.current, control.shielded = None, False
         return None
 
@@ -149,6 +154,8 @@ class BundleRun:
                 return False
             batch = await self._read_source(task, options)
             if batch is None or self.control.stop_reason is not None:
+                return False
+            if self._replaces_rows and len(batch.records) <= 1:  # it may be an empty input or an error document
                 return False
             if batch is not _EMPTY_BATCH:
                 is_ready = sink.typed or not batch.schema.fields  # each call here counts, for empty tasks

@@ -28,6 +28,7 @@ EMPTY_INPUT = "empty-input"
 """The code of the error."""
 _DOCUMENT_START = re.compile(r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$)", re.IGNORECASE)
 """Matches the name of a column if a web page, or an XML or JSON document, was read as CSV."""
+_NOT_A_LETTER = re.compile(r"[^a-z]")
 _ERROR_KEYS = frozenset({"error", "errors", "errormessage", "errordescription", "exception", "fault"})
 _MESSAGE_KEYS = frozenset({"message", "msg", "detail", "details", "description", "reason", "title", "code", "status"})
 _ENVELOPE_KEYS = frozenset({
@@ -79,7 +80,7 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     job = plugins.job
     table = plugins.spec.sink[index]
     sink = plugins.registry.get_sink(str(table["plugin"]))
-    replaces = _replaces_rows(plugins, index)
+    replaces = replaces_rows(plugins, index)
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
     if "replace" not in sink.modes or plugins.captures_changes or not (replaces or begins_generation):
         return False
@@ -90,7 +91,7 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     return content.has_records and (replaces or content.history.generation < job.generation)
 
 
-def _replaces_rows(plugins: JobPlugins, index: int) -> bool:
+def replaces_rows(plugins: JobPlugins, index: int) -> bool:
     """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
     table = plugins.spec.sink[index]
     if not plugins.job.replaces or "replace" not in plugins.registry.get_sink(str(table["plugin"])).modes:
@@ -102,12 +103,12 @@ def reject_error_document(plugins: JobPlugins, batch: Batch, *, is_first: bool) 
     """Turn an error document into rejected rows if it would replace data. `is_first`: the shard has no records yet."""
     if not batch.records or not plugins.job.replaces or plugins.job.letters:
         return batch
+    if not any(replaces_rows(plugins, index) for index in range(len(plugins.spec.sink))):
+        return batch
     (first,) = _list_records(batch, 1)
     column = next((name for name in first if _DOCUMENT_START.match(str(name))), None)
     is_message = is_first and len(batch.records) == 1 and plugins.spec.expect.records != 1 and _is_error_message(first)
     if (column is None and not is_message) or plugins.registry.get_source(plugins.source).reads_tables:
-        return batch
-    if not any(_replaces_rows(plugins, index) for index in range(len(plugins.spec.sink))):
         return batch
     if column is None and all(value is None for value in first.values()):  # such as `{}`
         return replace(batch, records=[])
@@ -128,8 +129,14 @@ def _list_records(batch: Batch, limit: int) -> list[Record]:
 
 def _is_error_message(record: Mapping[str, Any]) -> bool:
     """Recognise what a server sends in place of data, such as `{"code": 401, "message": "Session expired"}`."""
-    fields = {re.sub(r"[^a-z]", "", str(name).lower()): value for name, value in record.items() if value is not None}
-    if not fields.keys() <= _ERROR_KEYS | _MESSAGE_KEYS | _ENVELOPE_KEYS or fields.get("data") or fields.get("result"):
+    fields = {}
+    for name, value in record.items():
+        if value is not None:
+            key = _NOT_A_LETTER.sub("", str(name).lower())
+            if key not in _ERROR_KEYS | _MESSAGE_KEYS | _ENVELOPE_KEYS:
+                return False
+            fields[key] = value
+    if fields.get("data") or fields.get("result"):
         return False
     if not fields or any(map(fields.get, _ERROR_KEYS)) or any(fields.get(name) is False for name in ("ok", "success")):
         return True
