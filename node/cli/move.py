@@ -50,7 +50,9 @@ def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
         paused = call_mesh(source, lambda client: _pause_task_and_wait(client, task))
         _copy_history(task, source, target, plan=False)
         current = call_mesh(source, lambda client: client.get_task(task.id))
-        call_mesh(source, lambda client: client.delete_task(task.id, keep_slot=current.changes is not None))
+        keep_slot = current.changes is not None
+        has_copy_of_all = current.spec.get("sites") is None  # dead letters have moved; the backlog of a site has not
+        call_mesh(source, lambda client: client.delete_task(task.id, keep_slot=keep_slot, yes=has_copy_of_all))
     except CommandError as failure:
         raise CommandError(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
     moved = call_mesh(

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import hashlib
 import itertools
-import marshal
 import math
 import re
 import sqlite3
@@ -239,7 +238,7 @@ class Sqlite(Database):
             cursor = db.execute(f"SELECT {', '.join(columns)} FROM {table} NOT INDEXED")
             with _allow_invalid_text(db):
                 for row in cursor:
-                    checksum = zlib.crc32(marshal.dumps(row, 2), checksum)  # later formats depend on object identity
+                    checksum = zlib.crc32(ascii(row).encode(), checksum)
             return str(checksum)
 
         return await self._run_in_thread(digest_rows)

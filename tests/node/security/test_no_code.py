@@ -2,6 +2,7 @@
 
 import itertools
 import pickle
+import re
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +23,9 @@ HOSTILE_PLUGIN_NAMES = [
     "os:system", "plugins.files.formats.csv:CsvSource", "collect_node.sources", "file.__class__", "../file",
     "/usr/bin/env", "__import__('os')", "file\x00", "{0.__class__}", "file[extra]", "builtins", "",
 ]  # fmt: skip
+PLACEHOLDERS = ["{x.__class__.__mro__}", "{{ 7 * 7 }}", "${PATH}", "%(path)s"]
 TEMPLATES = [
-    "{x.__class__.__mro__}",
-    "{{ 7 * 7 }}",
-    "${PATH}",
-    "%(path)s",
+    *PLACEHOLDERS,
     "$(touch x)",
     "`touch x`",
     "!!python/name:os",
@@ -102,5 +101,9 @@ def test_a_plugin_is_a_name_that_is_installed(name: str, place: str) -> None:
 @pytest.mark.parametrize("text", TEMPLATES)
 def test_template_syntax_in_an_option_is_not_expanded(text: str) -> None:
     task = {"source": {"plugin": "files", "path": text}, "sink": {"plugin": "log"}}
-    kept = msgspec.json.decode(SpecChecker(registry(), make_spec_context()).check_task_object(task).data)
-    assert kept["source"]["path"] == text
+    checker = SpecChecker(registry(), make_spec_context())
+    if text in PLACEHOLDERS:
+        with pytest.raises(InvalidSpec, match=f"has the placeholder {re.escape(text)}, which is not filled in"):
+            checker.check_task_object(task)
+    else:
+        assert msgspec.json.decode(checker.check_task_object(task).data)["source"]["path"] == text

@@ -16,7 +16,7 @@ RUNS = ("20260101T000000Z-000001-letters-a", "20260101T000000Z-000002-letters-b"
 
 def make_letter(position: Any) -> DeadLetter:
     return DeadLetter(
-        shard="x", stream="", position=position, step="sink s", code="bad", reason="is bad", record={"n": 1}
+        shard="x", stream="", position=position, step="transform t", code="bad", reason="is bad", record={"n": 1}
     )
 
 
