@@ -129,19 +129,15 @@ class Core:
         self.orphan_batches: set[tuple[int, str]] = set()
         """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
         self._boots: dict[NodeId, Boot] = {}
+        self.protocol = config.protocol
+        """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
+        same version.
+        """
         self.now = 0.0
         """The time of the last event."""
         self._loading = True
 
     # ---- views
-
-    @property
-    def protocol(self) -> int:
-        """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
-        same version.
-        """
-        known = [m.meta for m in self.ownership.members.values() if m.state is not MemberState.LEFT]
-        return negotiate_protocol(known, self.config.protocol)
 
     def get_peer_protocol(self, node: NodeId) -> int:
         """Return the newest protocol version that both nodes speak; the oldest one if `node` is unknown."""
@@ -201,6 +197,8 @@ class Core:
         before, self._boots = self._boots, {node: m.boot for node, m in members.items() if m.state in LIVE}
         lost_nodes = [node for node, boot in before.items() if self._boots.get(node) != boot]
         self.ownership.members = members
+        known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
+        self.protocol = negotiate_protocol(known, self.config.protocol)
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
         placement = self._compute_placement(members, now)

@@ -737,8 +737,9 @@ class JobPlugins:
     @property
     def byte_quota(self) -> int | None:
         """The lowest quota of the tenant that counts bytes; None: it has none."""
-        policy = self.job.policy
-        quotas = () if policy is None else (policy.storage, policy.bytes_per_day)
+        if (policy := self.job.policy) is None:
+            return None
+        quotas = (policy.storage, policy.bytes_per_day)
         return min((quota for quota in quotas if quota is not None), default=None)
 
     async def raise_alert(self, text: str, *, critical: bool = False) -> None:

@@ -37,7 +37,7 @@ from node.spec.credentials import list_credential_warnings, refuse_url_credentia
 from node.spec.effective import SpecShape, has_placed_sides, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
-from node.spec.placeholders import has_placeholders
+from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
 from node.spec.plugins import KINDS, MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
@@ -48,7 +48,7 @@ from node.spec.stream_rules import check_streams, is_allowed_if_legacy
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
-from plugins.option_renames import to_stored_spelling
+from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry
 from plugins.upstream import BUFFER_PREFIX
 
@@ -97,6 +97,7 @@ class SpecCache(msgspec.Struct, frozen=True):
     spec: TaskSpec
     usage: PluginUsage | None
     hints: tuple[str, ...]
+    may_have_placeholders: bool
 
     def check_similar_task(self, text: bytes) -> CheckedSpec | None:
         """Check a task of the same shape. Returns None if it needs the full check, as with a path or a secret."""
@@ -104,7 +105,7 @@ class SpecCache(msgspec.Struct, frozen=True):
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
         source, hints = parsed[0], self.hints
-        if has_placeholders(source):
+        if self.may_have_placeholders and has_placeholders(source):
             return None
         if self.shape.has_renames:
             source, old_spellings = to_stored_spelling(type(parsed[1]), source)
@@ -213,8 +214,10 @@ class SpecChecker:
         can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
         usage = describe_plugin_usage(checked.spec) if can_ignore else None
         hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
+        options = {field.encode_name for field in msgspec.structs.fields(source_class.Options)}
+        may_have_placeholders = has_renames(source_class.Options) or not CHECKED_OPTIONS.isdisjoint(options)
         try:
-            return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints)
+            return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints, may_have_placeholders)
         except RecursionError:  # the text has a key twice, and the first value was not checked
             return None
 

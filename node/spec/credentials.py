@@ -23,12 +23,15 @@ def is_credential(name: str) -> bool:
 def list_credential_warnings(spec: TaskSpec) -> list[str]:
     """Return one warning for each credential, with its location and the remedy."""
     sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}
-    sections |= {f"streams.{name}.transform": rule.transform for name, rule in spec.streams.items()}
-    sections["steps"] = [{"args": step.args, "env": step.env} for step in spec.steps]
+    if spec.streams:
+        sections |= {f"streams.{name}.transform": rule.transform for name, rule in spec.streams.items()}
+    if spec.steps:
+        sections["steps"] = [{"args": step.args, "env": step.env} for step in spec.steps]
     return [
         f"{location} holds a credential as plain text, which everybody with access to the API can read: store it with "
         f"`collect secrets set NAME`, and write {remedy} instead"
         for name, tables in sections.items()
+        if tables
         for location, remedy in _find_credentials(tables, name)
     ]
 

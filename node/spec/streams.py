@@ -58,6 +58,8 @@ def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
 
 def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
     """Return the transforms of the task and of all its streams."""
+    if not spec.streams:
+        return [*spec.transform]
     return [*spec.transform, *(table for rule in spec.streams.values() for table in rule.transform)]
 
 
