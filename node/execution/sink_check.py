@@ -259,8 +259,9 @@ def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
     """Check whether the sink holds rows that the source may no longer have, so that starting over would lose them."""
     table = plugins.spec.sink[index]
     reads_all = plugins.spec.mode == "full"
-    if table.get("mode") == "upsert":
-        return not (table.get("on_delete") == "delete" and (reads_all or plugins.captures_changes))
+    if table.get("mode") == "upsert" or (plugins.captures_changes and table.get("mode") != "append"):
+        on_delete = table.get("on_delete", table.get("gone"))  # a stored spec may have the old spelling
+        return not (on_delete == "delete" and (reads_all or plugins.captures_changes))
     return table.get("mode") == "append" or not reads_all
 
 

@@ -36,7 +36,9 @@ class BrowserTab:
         page.on("pageerror", lambda error: self.complaints.append(str(error)))
 
     def _note_message(self, text: str) -> None:
-        if not text.startswith("[DOM] "):  # hints for password managers, which Chromium prints at some later time
+        is_hint = text.startswith("[DOM] ")  # for password managers, which Chromium prints at some later time
+        is_question = "status of 428" in text  # the node asks for a confirmation, and the page shows a dialog
+        if not (is_hint or is_question):
             self.complaints.append(text)
 
     async def sign_in(self, url: str, client: AsyncClient) -> None:

@@ -144,17 +144,18 @@ async def test_a_range_without_gaps_is_published(mesh: SiteMesh) -> None:
 
 
 @pytest.mark.parametrize("plugin", ["sqlite", "delta"])
-async def test_an_empty_full_run_deletes_nothing(mesh: SiteMesh, plugin: str) -> None:
+async def test_an_empty_file_deletes_nothing(mesh: SiteMesh, plugin: str) -> None:
     site, name = mesh.sites[0], f"sweep{plugin}"
-    source = create_table([site], name)
-    insert_rows(site, name)
-    sink = {"plugin": plugin, "path": f"{name}.db", "mode": "upsert", "on_delete": "delete"}
+    export = site.root / f"{name}.csv"
+    export.write_text("id,total\n1,10\n2,20\n")
+    source = {"plugin": "csv", "path": export.name, "min_age": 0}
+    sink = {"plugin": plugin, "path": f"{name}.db", "mode": "upsert", "key": ["id"], "on_delete": "delete"}
     sink |= {"table": "t"} if plugin == "sqlite" else {}
     await mesh.client.submit({"name": name, "sites": {"city": site.name}, "source": source, "sink": sink})
     assert (await wait_for_run(site, name)).state == "succeeded"
-    run_sql(site.root / "till.db", f"DELETE FROM {name}")
-    assert "at least 1" in ((await run_at_site(site, name)).last_error or "")
-    await mesh.wait_for_report(site.name, name, lambda at: "number of records" in (at.error or ""))
+    export.write_text("id,total\n")
+    assert "the input is empty" in ((await run_at_site(site, name)).last_error or "")
+    await mesh.wait_for_report(site.name, name, lambda at: "the input is empty" in (at.error or ""))
 
 
 async def test_a_sink_without_types_gets_the_same_text_as_on_one_node(mesh: SiteMesh) -> None:

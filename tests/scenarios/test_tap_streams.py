@@ -93,7 +93,8 @@ async def test_each_stream_has_its_own_types_key_and_state(tmp_path: Path) -> No
     (mesh.root / "hold").touch()
     rules = {"items": {"transform": [{"plugin": "fields", "rename": {"sku": "article"}}]}}
     async with mesh:
-        await submit_task(node, {**TASK, "streams": rules, "sink": [{"plugin": "parquet", "path": "lake"}, TO_TABLES]})
+        sinks = [{"plugin": "parquet", "path": "lake"}, TO_TABLES]
+        await submit_task(node, {**TASK, "streams": rules, "sink": sinks, "expect": {"records": 0}})
         await wait_for_records(node, "t", 150, 120)
         await node.kill()
         (mesh.root / "hold").unlink()
