@@ -98,7 +98,7 @@ class Shop(NamedTuple):
 
 def make_task(name: str, table: str | None, sink_table: str = "{stream}", **more: Any) -> dict[str, Any]:
     """Without a table, the task copies all `TABLES`."""
-    tables: dict[str, Any] = {"table": table} if table else {"schema": "public", "exclude": ["payments", "stock*"]}
+    tables: dict[str, Any] = {"table": table} if table else {"schema": "public", "exclude": ["payments*", "stock*"]}
     source = {"connection": "shop", **tables}
     return {"name": name, "source": source, "sink": {"connection": "warehouse", "table": sink_table}, **more}
 
