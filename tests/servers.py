@@ -273,12 +273,16 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0, server: str = "") -
     of the program, if it is not that of the distribution.
     """
     port = port or reserve_ports(1)
-    server = server or find_program("postgres", *map(str, POSTGRESQL))
     data = folder / "data"
     user = []
-    if os.geteuid() == 0:
+    if os.geteuid() == 0 and server:
+        # The user postgres may be unable to reach the clone, and the program has its prefix compiled in. In a user
+        # namespace, root has another id and still owns its files.
+        user = ["unshare", "--user", "--map-user=postgres", "--map-group=postgres"]
+    elif os.geteuid() == 0:
         shutil.chown(folder, "postgres", "postgres")
         user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--init-groups"]
+    server = server or find_program("postgres", *map(str, POSTGRESQL))
     if not data.exists():
         install = [str(Path(server).with_name("initdb")), "--auth=trust", "--username=postgres"]
         subprocess.run(
@@ -310,27 +314,15 @@ def postgresql_logical() -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def postgresql18_logical() -> Iterator[str]:
-    """The same with PostgreSQL 18.
-
-    The user postgres may be unable to reach the clone, for example below /root. So the server runs from hard links in a
-    temporary folder, and finds its libraries relative to itself.
-    """
-    installed = ROOT / ".venv-postgresql18"
-    if not (installed / "bin/postgres").exists():
+    """The same with PostgreSQL 18."""
+    server = ROOT / ".venv-postgresql18/bin/postgres"
+    if not server.exists():
         pytest.skip("PostgreSQL 18 is not installed: run `make servers`")
-    with tempfile.TemporaryDirectory() as programs, tempfile.TemporaryDirectory() as folder:
-        Path(programs).chmod(0o755)
-        for part in ("bin", "lib", "share"):
-            shutil.copytree(installed / part, Path(programs, part), symlinks=True, copy_function=_link_or_copy)
-        with run_postgresql(Path(folder), *_LOGICAL_FLAGS, server=f"{programs}/bin/postgres") as url:
-            yield url
-
-
-def _link_or_copy(source: str, target: str) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # another file system
-        shutil.copy2(source, target)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        run_postgresql(Path(folder), *_LOGICAL_FLAGS, server=str(server)) as url,
+    ):
+        yield url
 
 
 @pytest.fixture(scope="session")
