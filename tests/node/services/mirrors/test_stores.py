@@ -164,7 +164,7 @@ async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
         assert run["shards"][0]["state"] == "succeeded"
         assert letter["record"] == {"big": "18446744073709551615", "odd": '{"$ref":1,"\\u0000":2}'}
 
-        file.write_text('{"id": 1}\n')
+        file.write_text('{"id": 1, "big": 1}\n')
         await client.submit_task(task)
         await poll_in_thread(lambda: not base.read_table(LETTERS))
 
