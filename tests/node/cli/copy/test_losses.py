@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from redis import Redis
 
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
 
@@ -87,3 +88,17 @@ def test_a_reload_still_holds_back_a_new_column() -> None:
     read_result(*arguments, "--reload")
     rows = run_sql("copy.db", "SELECT * FROM t")
     assert (len(rows), "private" in str(rows)) == (3, False)
+
+
+def test_a_copy_asks_before_it_overwrites_foreign_redis_hashes(redis: str) -> None:
+    Path("t.csv").write_text("id,name\n1,a\n")
+    arguments = ("t.csv", redis, "--set", 'sink.hash="foreign-user:{id}"')
+    with Redis.from_url(redis) as client:
+        client.hset("foreign-user:1", "name", "mine")
+        assert "no earlier copy of this source" in read_error(*arguments, code=2)[1]
+        assert client.hgetall("foreign-user:1") == {b"name": b"mine"}
+        read_result(*arguments, "--yes")
+        assert client.hget("foreign-user:1", "name") == b"a"
+        Path("t.csv").write_text("id,name\n1,b\n")
+        read_result(*arguments)
+        assert client.hget("foreign-user:1", "name") == b"b"
