@@ -12,6 +12,8 @@ from plugins.option_decoding import MASK
 
 MIN_LENGTH = 4
 """Shortest part of a secret that is masked, in characters. Shorter parts occur in any text."""
+MIN_LENGTH_IN_DATA = 8
+"""Shortest secret that is masked in a successful response. A shorter one would match ordinary data."""
 MAX_MIXED_LENGTH = 256
 """Longest secret that is found in any mixture of escapes. The pattern of a longer one takes too long to compile."""
 _BASE64_SIGNS = {"+": "(?:[+-]|%2[Bb]|\\\\u002[Bb])", "/": "(?:[/_]|%2[Ff]|\\\\/)"}

@@ -12,6 +12,7 @@ from collect_node.schema.connections import ConnectionChange
 from node.cli.failures import UsageError
 from node.cli.output import print_items, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, RepeatedOption, call_mesh, combine_exit_codes
+from plugins.masking import MIN_LENGTH_IN_DATA
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
 Nodes = Annotated[
@@ -62,6 +63,11 @@ def set_secret(
     )
     if not host:
         print_warning(f"any task may send {name} to any host; bind it with --host")
+    elif len(value) < MIN_LENGTH_IN_DATA:
+        print_warning(
+            f"{name} has fewer than {MIN_LENGTH_IN_DATA} characters, so it is not masked if a server repeats it in "
+            "its data; use a longer one"
+        )
     return print_node_results(change, "stored", output)
 
 

@@ -16,11 +16,8 @@ from yarl import URL
 
 from collect_node.plugin import PluginContext
 from plugins.http.fetch import HttpResponse
-from plugins.masking import MIN_LENGTH, mask_text, may_contain_secret
+from plugins.masking import MIN_LENGTH, MIN_LENGTH_IN_DATA, mask_text, may_contain_secret
 from plugins.option_decoding import MASK
-
-MIN_LENGTH_IN_DATA = 8
-"""Shortest secret that is masked in a successful response. A shorter one would match ordinary data."""
 
 
 class EchoFilter:

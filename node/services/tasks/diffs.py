@@ -215,6 +215,8 @@ class TaskDiffs:
             await update_companions(store, call.id, key)
         if task.desired.deleted or task.group.tenant != call.tenant:
             raise build_not_found(f"there is no task {call.id}")
+        if winner := task.desired.superseded_by:  # a repair would overwrite what the other task has written
+            raise build_not_found(f"the task {winner} has taken the name of {call.id}; compare that one")
         if call.catch_up and task.get_state()[0] in ("scheduled", "succeeded", "partial"):
             store.driver.compactor.restore_batch(task.id.slot, task.id.batch)
             await store.write_facts(

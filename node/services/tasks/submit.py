@@ -40,7 +40,7 @@ from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from node.spec.stream_rules import is_allowed_if_legacy
 from node.spec.versions import find_placeholders, list_new_features
 from plugins.registry import Registry
-from sharding.ids import TaskId, derive_batch_name
+from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, ReplaceSpec, StartRun, Undelete
 from state.entries import TaskGroup
@@ -292,18 +292,18 @@ class TaskSubmits:
         if key is None and len(specs) == 1 and can_join_group(specs[0]):
             self._host.quotas.reserve_tasks(tenant, 1)
             key, answer = await self._groups.join_group(terms, canonical[0])
-            return self._build_submit_result(key, answer, specs)
+            return self._build_submit_result(terms, key, answer, specs)
         key = key or uuid.uuid4().hex
         if specs[0].name is not None:
             groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
         elif (member := parse_member_key(key)) and (
             known := await self._find_resent_member(terms, *member, canonical[0])
         ):
-            return self._build_submit_result(key, known, specs)
+            return self._build_submit_result(terms, key, known, specs)
         else:
             groups = self._place_groups(terms, key, canonical)
         answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
-        return self._build_submit_result(key, answer, specs, [task for group in groups for task in group.ids])
+        return self._build_submit_result(terms, key, answer, specs, [task for group in groups for task in group.ids])
 
     def _place_groups(
         self, terms: SubmitTerms, key: str, specs: list[bytes], name: str | None = None
@@ -344,14 +344,31 @@ class TaskSubmits:
         return None
 
     def _build_submit_result(
-        self, key: str, answer: StoredTasks, specs: Sequence[CheckedSpec], ids: list[str] | None = None
+        self,
+        terms: SubmitTerms,
+        key: str,
+        answer: StoredTasks,
+        specs: Sequence[CheckedSpec],
+        ids: list[str] | None = None,
     ) -> Submitted:
         tasks = answer.tasks
+        if answer.level == 1 and answer.created and terms.durability is None and tasks:
+            self._warn_of_single_disk(tasks[0])
         for task, checked in zip(tasks, specs, strict=False):
             task.warnings += [*self.roots.list_warnings(checked.spec), *checked.hints]
         return Submitted(
             key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks
         )
+
+    def _warn_of_single_disk(self, task: Task) -> None:
+        """Warn if the task has a second replica, which has not confirmed it in time."""
+        placement = self._host.core.ownership.placement
+        task_id = parse_task_id(task.id) if placement.candidates[1:] else None
+        if task_id is not None and len(placement.get_replicas(task_id.slot)) > 1:
+            task.warnings.append(
+                "only one node has the task so far, because no other confirmed it in time; it is copied as soon "
+                "as one answers. To require two copies, submit with --durability 2"
+            )
 
     async def _reserve_quota(self, tenant: str, groups: Sequence[Submission]) -> int:
         """Count the tasks against the quotas, and return their number. A resent request is not counted again."""

@@ -52,6 +52,14 @@ def test_a_secret_for_any_host_is_warned_of(
     assert run_command(["secrets", "delete", "LOOSE"]) == OK
 
 
+def test_a_secret_that_is_too_short_to_mask_is_warned_of(
+    mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    assert run_with_stdin(monkeypatch, "x7q2z", "set", "SHORT", "--host", "api.example.com") == OK
+    assert "SHORT has fewer than 8 characters, so it is not masked" in capsys.readouterr().err
+    assert run_command(["secrets", "delete", "SHORT"]) == OK
+
+
 def test_invalid_arguments_are_explained_without_the_value(
     mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
