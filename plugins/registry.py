@@ -110,7 +110,10 @@ class Registry:
 
     def get(self, kind: str, name: str) -> type[Any]:
         """Return the plugin class. Raises UnknownPlugin."""
-        entry = self._entries.get((kind, name))
+        try:
+            entry = self._entries[kind, name]
+        except KeyError:
+            entry = None
         if (plugin := (entry and entry.loaded) or self.find_plugin(kind, name)) is None:
             raise UnknownPlugin(kind, name, self.list_names(kind), None if entry is None else entry.error)
         return plugin

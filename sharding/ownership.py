@@ -106,7 +106,7 @@ class Ownership:
         """Return the first ready replica. If the home region is dead, the node in another region that keeps the copy;
         no other region may take the slot while the home region is alive.
         """
-        replica = next((node for node in self.placement.get_replicas(slot) if self.is_node_ready(node)), None)
+        replica = next(filter(self.is_node_ready, self.placement.get_replicas(slot)), None)
         at_home = not self.placement.is_region_empty(slot)
         if replica is not None and at_home:
             return replica

@@ -1,6 +1,7 @@
 """Declares a setting of the whole mesh, and checks a value for it. Settings change while nodes run."""
 
 import dataclasses
+import functools
 import ipaddress
 import re
 from collections.abc import Callable
@@ -41,7 +42,7 @@ class Setting(Generic[T_co]):
     title: str = ""
     drop_tenant: Callable[[str, Any, str], Any] | None = None
 
-    @property
+    @functools.cached_property
     def prefix(self) -> str:
         return self.key.removesuffix("*")
 

@@ -395,13 +395,14 @@ class Core:
             if reports:
                 self.steward.handle_reports(self.me, reports)
             for effect in effects:
-                if isinstance(effect, Send) and effect.to == self.me:
-                    self._dispatch_message(self.me, effect.message)
-                    local = True
-                    continue
-                if isinstance(effect, Send) and effect.message.since > self.get_peer_protocol(effect.to):
-                    continue
-                if isinstance(effect, WriteSettled) and effect.write_id in self.steward.results.awaiting_write:
+                if isinstance(effect, Send):
+                    if effect.to == self.me:
+                        self._dispatch_message(self.me, effect.message)
+                        local = True
+                        continue
+                    if effect.message.since > self.get_peer_protocol(effect.to):
+                        continue
+                elif isinstance(effect, WriteSettled) and effect.write_id in self.steward.results.awaiting_write:
                     self.steward.on_write_settled(effect.write_id, effect.level)
                     local = True
                 out.append(effect)

@@ -106,7 +106,7 @@ def reject_error_document(plugins: JobPlugins, batch: Batch, *, is_first: bool) 
     if not any(replaces_rows(plugins, index) for index in range(len(plugins.spec.sink))):
         return batch
     (first,) = _list_records(batch, 1)
-    column = next((name for name in first if _DOCUMENT_START.match(str(name))), None)
+    column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     is_message = is_first and len(batch.records) == 1 and plugins.spec.expect.records != 1 and _is_error_message(first)
     if (column is None and not is_message) or plugins.registry.get_source(plugins.source).reads_tables:
         return batch

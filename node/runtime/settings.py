@@ -7,7 +7,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 from structlog import get_logger
@@ -65,7 +65,8 @@ class MeshSettings:
 
     def get(self, setting: Setting[T], name: str = "") -> T:
         """Return the value, or the default. `name`: the part that replaces the * in the key."""
-        return cast("T", self._values.get(setting.prefix + name, setting.default))
+        value: T = self._values.get(setting.prefix + name, setting.default)
+        return value
 
     def get_all_values(self, setting: Setting[T | None]) -> dict[str, T]:
         """Return the values of all keys of this setting that are set, by name: the part that replaces the *."""

@@ -38,8 +38,9 @@ def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str
 def list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
     """Yield each option of a sink that names a field, with that name."""
     for option in FIELD_OPTIONS:
-        names = sink.get(option)
-        for name in names if isinstance(names, list | dict) else ():
+        if option not in sink or not isinstance(sink[option], list | dict):
+            continue
+        for name in sink[option]:
             if isinstance(name, str):
                 yield option, (name.rpartition(":")[0] or name) if option == "partition" else name
 

@@ -161,9 +161,9 @@ class Replicator:
     # ---- writing
 
     def ensure_ledger(self, slot: int) -> Ledger:
-        if (ledger := self.ledgers.get(slot)) is None:
-            ledger = self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
-        return ledger
+        if slot not in self.ledgers:
+            self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
+        return self.ledgers[slot]
 
     def list_peers(self, slot: int) -> list[NodeId]:
         """Return the other live replicas of the slot."""

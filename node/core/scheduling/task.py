@@ -431,13 +431,14 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     """Return what a node must have to run the task. For a task with `sites`, that is only its sink."""
     if spec.sites is not None:
         return derive_sink_requirements(spec, roots, origin)
+    transforms = list_all_transforms(spec)
     plugins = [f"collector:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
-    plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]
+    plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     return TaskRequirements(
         plugins=frozenset(plugins),
-        secrets=find_secret_names([spec.source, *spec.sink, *list_all_transforms(spec)]).union(
+        secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(
             list_connection_keys(spec)
         ),
         roots=roots,
