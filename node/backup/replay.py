@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from types import GenericAlias
+from typing import Any
 
 import msgspec
 
@@ -11,6 +13,7 @@ from node.backup.stores import BackupStore
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import TaskGroupHistory
+from node.security.shared_records import SharedRecords
 from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec
 from sharding.ids import TaskId, derive_batch_name
@@ -71,6 +74,16 @@ class BackupReplay:
         other = BackupReplay(self._store, self._identities, at_ms)
         other.read_mesh(self._mesh)
         return other
+
+    def update_records(self, kind: type[SharedRecords[Any]], later: "BackupReplay") -> None:
+        """Merge each shared record of this kind with its copy in `later`, if it has one."""
+        if kind.name not in self.shared or kind.name not in later.shared:
+            return
+        decode = msgspec.msgpack.Decoder(GenericAlias(list, kind.record_type)).decode
+        copies = {record.key: record for record in decode(later.shared[kind.name][1])}
+        changed_ms, encoded = self.shared[kind.name]
+        records = [record.merge(copies.get(record.key, record)) for record in decode(encoded)]
+        self.shared[kind.name] = (changed_ms, msgspec.msgpack.encode(records))
 
     def _read_series(self, series: str, length: int, listed: set[str]) -> bool:
         """Return whether the series extends past `at_ms`."""

@@ -154,10 +154,13 @@ def restore_backup(
     call_mesh(endpoint, AsyncClient.list_secrets)  # detect a wrong URL or token before the long read
     try:
         replay = _read_backup(backup, mesh, _read_identities(identity), _parse_restore_time(at))
-        latest = replay.replay_until(_parse_restore_time(None)) if at and not prefix and sinks != "restored" else None
+        checks_resets = not prefix and sinks != "restored"
+        latest = replay.replay_until(_parse_restore_time(None)) if at and (checks_resets or settings) else None
     except OSError as error:
         raise CommandError(f"{backup} cannot be read: {error.strerror or error}") from None
-    candidates = list(_select_tasks_to_restore(replay, latest, task, tenant, prefix))
+    if settings and latest:
+        _keep_revocations(replay, latest)
+    candidates = list(_select_tasks_to_restore(replay, latest if checks_resets else None, task, tenant, prefix))
     planned = call_mesh(endpoint, lambda client: _import_restored_tasks(client, candidates, plan=True))
     new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
     _print_restore_plan(
@@ -237,6 +240,20 @@ def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
             sanitize_text(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
         )
     raise UsageError("\n".join(lines))
+
+
+def _keep_revocations(replay: "BackupReplay", latest: "BackupReplay") -> None:
+    """Bring the access tokens and sites of `replay` to their latest state. Those that were added later stay out."""
+    from node.security.access_tokens import AccessTokens
+    from node.services.sites.records import SiteRecords
+
+    for kind in (AccessTokens, SiteRecords):
+        replay.update_records(kind, latest)
+    if not latest.last or set(latest.problems) - set(replay.problems):
+        replay.problems.append(
+            "the end of the backup is incomplete, so access tokens and sites that were revoked after --at may be valid "
+            "again; check `collect access list` and `collect sites` after the restore, and revoke them"
+        )
 
 
 def _select_tasks_to_restore(

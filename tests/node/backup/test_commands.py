@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.backup import objects
-from node.cli.failures import FAILED, USAGE
+from node.cli.failures import FAILED, PARTLY, USAGE
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from tests.node.backup.conftest import CliRunner
@@ -80,6 +80,30 @@ def test_a_deleted_task_comes_back_and_so_does_a_copy(collect: CliRunner) -> Non
         "paused",
         "scheduled",
     ]
+
+
+def test_a_restore_to_an_earlier_time_keeps_later_revocations(collect: CliRunner) -> None:
+    for name in ("leaked", "trusted"):
+        Path(name).write_text(collect(f"access create {name} --role viewer"))
+        collect(f"sites add {name} --address https://localhost:1")
+    collect("backup drill")
+    command = f"{RESTORE} --task none --context far --settings --yes --at {format_timestamp(read_wall_ms())}"
+    collect("access revoke leaked")
+    collect("sites revoke leaked --yes")
+    collect("access create newcomer --role viewer")
+    collect("backup drill")
+    collect(f"{command} --sinks restored")
+    collect("list --context far --token-file trusted")
+    assert "revoked" in collect("list --context far --token-file leaked", FAILED)
+    assert "newcomer" not in collect("access list --context far")
+    states = [collect.run_json(f"sites show {name} --context far")["state"] for name in ("leaked", "trusted")]
+    assert states == ["revoked", "invited"]
+
+    collect("access revoke newcomer")
+    collect("backup drill")
+    shutil.copytree("backup", "damaged")
+    max(Path("damaged").rglob("*.age")).write_bytes(b"")
+    assert "may be valid again" in collect(command.replace("backup", "damaged"), PARTLY)
 
 
 def test_mistakes_name_their_remedy(collect: CliRunner) -> None:
