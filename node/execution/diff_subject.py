@@ -51,9 +51,9 @@ class Subject:
     def build_plugins(self, stream: str | None = None) -> JobPlugins:
         """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
         task, job = self.task, self.companion.job
-        mode = self.companion.derive_plugins(replace(job, spec=task.spec)).spec.mode
+        job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         job = replace(
-            job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec, mode=mode, plan=None,
+            job, mode=self.companion.derive_plugins(job).spec.mode, plan=None,
             legacy=task.legacy, generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip
