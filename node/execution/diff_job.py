@@ -36,6 +36,10 @@ RESULT_BYTES, MIN_SHARD_BYTES, MAX_SHARD_BYTES = 3 << 20, 1 << 10, 400 << 10
 """The keys in the results of all shards, and of one. Each replica stores them, and they must fit into a message."""
 MAX_PASSES = 3
 """How often a shard is compared without any repair, if it has more candidates than can be checked at once."""
+RESTORED_ROWS = (
+    "the repair has written missing rows again, including any that were erased or had expired; if you have erased "
+    "some, delete them in the source and repeat `collect task erase`"
+)
 
 
 class DiffJob:
@@ -167,6 +171,8 @@ class DiffJob:
         left = {identify_row(difference) for difference in remaining}
         repaired = [difference for difference in confirmed if identify_row(difference) not in left]
         _add_differences(result, repaired, size, repaired=True)
+        if not subject.task.is_command and any(difference.kind == "missing" for difference in repaired):
+            result.notes.append(RESTORED_ROWS)
         unlisted = Counter[str](first.counts) - count_kinds(first.differences)
         if unlisted and (repaired or len(confirmed) < len(first.differences) / 2):
             return len(repaired)

@@ -143,6 +143,9 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
             is_unlisted = stream.truncated or stream.rejected or stream.kept or stream.unsettled
             if is_unlisted or stream.error or (stream.remaining and not stream.differences):
                 print_warning(f"{label}: {describe_stream_diff(stream)}; {len(stream.differences):,} rows are listed")
+            if stream.repaired:
+                for note in stream.notes:
+                    print_warning(f"{label}: {note}")
     if output == "table" and any(result.quick for result in results):
         print("note: values were compared only where the numbers of rows differ")
     for result in results:
