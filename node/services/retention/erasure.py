@@ -6,6 +6,7 @@ a value remains.
 """
 
 import asyncio
+import re
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -13,28 +14,40 @@ from contextlib import nullcontext
 import msgspec
 
 from collect_node.plugin import CollectError, Erasure
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.task import LiveTask
+from node.core.task_view import TaskReader
 from node.execution.plugin_context import TaskLocks
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.spec.effective import decode_spec
+from node.spec.endpoints import describe_endpoint
 from node.spec.streams import has_placeholder, makes_subfolders
 from plugins.registry import Registry
 from sharding.ownership import NO_TOKEN
+from state.commands import ReplaceSpec
 from state.entries import RunFacts, TaskFacts
 from state.facts import EndedShard, ShardProgress, StreamPlan
+from state.merge import list_commands
 
 ERASURE_TIMEOUT = 6 * 3600.0
 """Seconds for one call. An erasure reads every file of a sink."""
 LOCK_WAIT = 60.0
 MAX_PROBLEMS = 10
 _SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the error messages and examples"
+IN_DEFINITION = (
+    "a value stays in the task's definition or an earlier version of it; to remove it, delete the task, which the mesh "
+    "forgets after 30 days, and create one with another name"
+)
+IN_MIRROR = (
+    "[stores.mongodb] has copies of the dead letters until it has caught up; `collect cluster verify --repair` "
+    "removes them at once"
+)
 
 
 class EraseRecords(Call[tuple[int, str | None]], name="erase"):
@@ -146,6 +159,34 @@ async def call_node_while_alive(host: ServiceHost, node: NodeId, call: Call[R]) 
 def describe_remains(places: Sequence[str]) -> str:
     """Name the places but not the value, because the text may be logged."""
     return f"a value stays in {', '.join(places)}"
+
+
+def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str]:
+    """Say if a definition that the task has or had contains one of the values, and name its former sinks."""
+    edits = [command.spec for command in list_commands(task.facts.commands) if isinstance(command, ReplaceSpec)]
+    specs = [decode_spec(raw) for raw in dict.fromkeys([task.effective.submitted, *edits])]
+    if any(_occurs_in_definition(spec, erasure) for spec in specs):
+        yield IN_DEFINITION
+    current = {_describe_sink(table) for table in task.effective.spec.sink}
+    known = {_describe_sink(table) for spec in specs for table in spec.sink if table["plugin"] != "discard"}
+    has_run = task.facts.runs or task.id.group_index in task.group.done
+    if has_run and (former := sorted(known - current)):
+        yield f"former sinks were not searched ({', '.join(former)}); delete the records there yourself"
+
+
+def _occurs_in_definition(spec: TaskSpec, erasure: Erasure) -> bool:
+    """A number counts only after the name of the field, because options such as sizes are numbers too."""
+    parts = msgspec.to_builtins([spec.source, spec.transform, spec.streams, spec.steps])
+    values = "|".join(map(re.escape, erasure.values))
+    condition = rf"\b{re.escape(erasure.field)}\W+(?:(?:not|in|\d+)\W+)*(?:{values})\b"
+    text = msgspec.json.encode(parts).decode()
+    return erasure.occurs_in(parts, numbers=False) or re.search(condition, text, re.IGNORECASE) is not None
+
+
+def _describe_sink(table: PluginTable) -> str:
+    endpoint = describe_endpoint(table)
+    containers = [table[option] for option in ("database", "schema") if isinstance(table.get(option), str)]
+    return " ".join(filter(None, [endpoint.system, endpoint.place, *containers, endpoint.objects]))
 
 
 def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:

@@ -26,7 +26,14 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
-from node.services.retention.erasure import SinkErasures, call_node_while_alive, describe_remains, find_remains
+from node.services.retention.erasure import (
+    IN_MIRROR,
+    SinkErasures,
+    call_node_while_alive,
+    describe_remains,
+    find_remains,
+    list_definition_problems,
+)
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from node.spec.companions import is_companion, parse_companion_name
 from sharding.ids import TaskId, parse_task_id
@@ -193,11 +200,20 @@ class Sweeper:
                 sinks = [] if is_companion(reader.effective.spec) else reader.effective.spec.sink
                 if erasure.field and any(sink["plugin"] != "discard" for sink in sinks):
                     await self._erase_records(reader, erasure, result)
-                if erasure.values and (places := find_remains(reader.facts, erasure)):
-                    _add_problem(result, describe_remains(places))
+                if erasure.values:
+                    self._report_remains(reader, erasure, result)
         for reader in self._open_task_readers(first, request, plain=False) if rule.runs else ():
             if len(reader.facts.runs) > 1:
                 await self._prune_runs(reader.id, _compute_cutoff(rule.runs), result)
+
+    def _report_remains(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
+        """Name the places outside the current sinks in which a value may remain."""
+        if places := find_remains(reader.facts, erasure):
+            _add_problem(result, describe_remains(places))
+        for problem in list_definition_problems(reader, erasure):
+            _add_problem(result, problem)
+        if result.dead_letters and not result.plan and "mongodb" in self._host.config.stores:
+            _add_problem(result, IN_MIRROR)
 
     async def _prune_runs(self, task: TaskId, since_ms: int, result: DeletionReport) -> None:
         reader = TaskReader(self._core, task, read_wall_ms(), self._compactor.read_archived(task.slot, task.batch))

@@ -90,6 +90,43 @@ def test_an_erasure_says_that_a_cursor_stays(collect: CliRunner) -> None:
     assert "the cursor" in collect("erase n 2 --task cursors --yes -o json", PARTLY)
 
 
+@pytest.mark.parametrize(("field", "value", "literal"), [("who", "bob", '"bob"'), ("n", "17", "17")])
+def test_an_erasure_names_a_definition_with_the_value(collect: CliRunner, field: str, value: str, literal: str) -> None:
+    name = f"filtered-{field}"
+    spec = make_task(collect.root, name) | {"transform": [{"plugin": "fields", "where": f"{field} != {literal}"}]}
+    Path("task.json").write_text(json.dumps(spec))
+    collect("submit task.json --wait", PARTLY)
+    collect(f"erase who eve --task {name} --yes")
+    assert "definition" in collect(f"erase {field} {value} --task {name} --yes -o json", PARTLY)
+    Path("task.json").write_text(json.dumps(make_task(collect.root, name)))
+    collect("task apply task.json --yes")
+    assert "definition" in collect(f"erase {field} {value} --task {name} --plan -o json", PARTLY)
+
+
+def test_an_erasure_names_a_former_sink(collect: CliRunner) -> None:
+    run_task(collect, "former")
+    spec = make_task(collect.root, "former") | {"sink": {"plugin": "jsonl", "path": "present"}}
+    Path("task.json").write_text(json.dumps(spec))
+    collect("task apply task.json --yes")
+    assert "not searched (JSON Lines former)" in collect("erase who bob --task former --yes -o json", PARTLY)
+    assert collect.read_published("former") == [0, 1, 2]
+
+
+def test_a_repair_says_that_it_may_have_written_erased_rows(collect: CliRunner) -> None:
+    with closing(sqlite3.connect(collect.root / "members.db")) as db, db:
+        db.execute("CREATE TABLE t (id integer PRIMARY KEY, who text)")
+        db.execute("INSERT INTO t VALUES (1, 'ann'), (2, 'bob')")
+    source = {"plugin": "sql", "path": "members.db", "table": "t"}
+    sink = {"plugin": "sql", "path": "members-copy.db", "table": "t", "key": ["id"]}
+    Path("task.json").write_text(json.dumps({"name": "members", "source": source, "sink": sink}))
+    collect("submit task.json --wait")
+    collect("erase who ann --task members --yes")
+    assert "repeat `collect task erase`" in collect("diff members --repair")
+    with closing(sqlite3.connect(collect.root / "members-copy.db")) as db, db:
+        db.execute("UPDATE t SET who = 'damaged'")
+    assert "erase" not in collect("diff members --repair")
+
+
 def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: CliRunner, lab: RunningNode) -> None:
     async def submit() -> list[str]:
         specs = (make_task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))

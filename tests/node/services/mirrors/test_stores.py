@@ -230,3 +230,17 @@ def test_no_task_reads_the_password(tmp_path: Path) -> None:
     assert config.stores["rabbitmq"].read_password() == "hunter2"
     with pytest.raises(Permanent):
         build_roots(config).resolve("word")
+
+
+async def test_an_erasure_names_the_mirror_of_its_dead_letters(mongodb: str, tmp_path: Path) -> None:
+    base = MongoDatabase(mongodb)
+    (tmp_path / "in.jsonl").write_text('{"who": "bob"}\n{"who": "eve"}\nbroken, ann\n')
+    spec = {"source": {"plugin": "jsonl", "path": "in.jsonl"}, "sink": {"plugin": "jsonl", "path": "out"}}
+    async with run_node(tmp_path, "a", mongodb=base.url) as (_, client):
+        await wait_for_task(client, (await client.submit_task(spec)).id)
+        await poll_in_thread(lambda: base.read_table(LETTERS))
+        assert [report.problem for report in await client.erase_records("who", ["bob"], yes=True)] == [None]
+        [report] = await client.erase_records("who", ["ann"], yes=True)
+        assert "[stores.mongodb]" in str(report.problem)
+        await verify_stores(client, repair=True)
+        assert await asyncio.to_thread(base.read_table, LETTERS) == []
