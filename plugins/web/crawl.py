@@ -199,9 +199,13 @@ async def _cancel_visits(visits: Collection[_Visit]) -> None:
 
 
 class _PendingBatch(msgspec.Struct):
-    """What the next batch holds. `changed`: pages for the cache. `size`: bytes of all its pages."""
+    """What the next batch holds. `changed`: pages for the cache. `size`: bytes of all its pages.
+
+    `unsent`: records that the sink does not get now. Their files may have changed nevertheless.
+    """
 
     records: list[Record] = []
+    unsent: list[Record] = []
     rejected: list[Rejected] = []
     dropped: list[Dropped] = []
     changed: dict[str, bytes] = {}
@@ -383,6 +387,8 @@ class _Crawl:
                 self._pending.rejected.append(result)
             elif result is not None:
                 self._pending.records.append(result)
+            elif self._options.download:
+                self._pending.unsent.append(record)
         elif entry.repeats[key] > 0 or self._frontier.items[key].page != entry.page:  # else an earlier attempt took it
             self._drop_repeated_item(key, differs=self._recorder.differs_from_recorded(key, record, entry.page, item))
         entry.repeats[key or ""] += 1
@@ -642,6 +648,7 @@ class _Crawl:
     async def _flush_batch(self, start: Position) -> Batch:
         pending, self._pending = self._pending, _PendingBatch()
         pending.rejected += await self._visitor.add_files(pending.records)
+        await self._visitor.update_files(pending.unsent)
         size, self._visitor.client.bytes = max(self._visitor.client.bytes, pending.size), 0
         await self._cache.put("page", pending.changed, ttl=VALIDATOR_TTL)
         await self._history.log_sent_items(self._recorder.take_sent_items())

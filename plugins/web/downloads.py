@@ -1,7 +1,8 @@
 """Stores the files that records link to, in a folder or a bucket.
 
-The name of a file follows from its URL, and the file appears in one step. So a file that exists is complete and is not
-requested again, whichever run or node has stored it. It is stored before its record is.
+The name of a file follows from its URL, and the file appears in one step. So a file that exists is complete, whichever
+run or node has stored it. It is stored before its record is. A hidden file beside it describes its version, so that
+later runs can ask whether it has changed. The cache cannot do that, because each node may have its own folder.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retry
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
+from plugins.http.cached import build_conditional_headers
 from plugins.http.fetch import HttpRequest
 from plugins.masking import mask_text, may_contain_secret
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
@@ -37,6 +39,14 @@ BLOCK_BYTES, OVERLAP_BYTES = 1 << 20, 1 << 14
 RETRY_DELAY = 1.0
 """Seconds between a failed download and its retry."""
 _FILE_SUFFIX = re.compile(r"\.(pdf|zip|gz|csv|docx?|xlsx?|pptx?|jpe?g|png|gif|webp|svg|mp[34])$", re.IGNORECASE)
+
+
+class _FileVersion(msgspec.Struct):
+    """`conditions`: the headers that ask whether the file has changed. `is_page`: it is a web page."""
+
+    digest: str = ""
+    conditions: dict[str, str] = {}
+    is_page: bool = False
 
 
 def name_file(url: str) -> str:
@@ -66,6 +76,7 @@ class Downloader:
         self.expected_urls = set[str]()
         """Files that records link to. The crawl does not also request them as pages."""
         self._has_warned = False
+        self._has_unchecked_file = False
 
     def expect_files(self, records: Iterable[Record]) -> None:
         urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
@@ -78,72 +89,108 @@ class Downloader:
         """
         cells = [(record, name) for record in records for name in self._options.fields if name in record]
         urls = [*dict.fromkeys(url for record, name in cells for url in _list_urls(record[name]))]
-        if self._store is None and urls:
-            context = msgspec.structs.replace(self._client.context, options=self._options)
-            self._store = await open_store(context, self._options.path)
-        downloads = [asyncio.create_task(self._download_file(url)) for url in urls if url not in self._paths]
-        try:
-            rejected = await asyncio.gather(*downloads)
-        finally:
-            for download in downloads:
-                download.cancel()
-            await asyncio.gather(*downloads, return_exceptions=True)
+        rejected = await self._download_files(urls, only_stored=False)
         for record, name in cells:
             paths = [self._paths[url] for url in _list_urls(record[name])]
             record[name + PATH_SUFFIX] = paths if isinstance(record[name], list) else next(iter(paths), None)
-        return [letter for letter in rejected if letter is not None]
+        return rejected
+
+    async def update_files(self, records: Sequence[Record]) -> None:
+        """Replace the stored files of these records if they have changed. Raises like `add_files`."""
+        urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
+        await self._download_files([*dict.fromkeys(filter(normalize_url, urls))], only_stored=True)
 
     def close(self) -> None:
         if self._store is not None:
             self._store.close()
 
-    async def _download_file(self, link: str) -> Rejected | None:
+    async def _download_files(self, urls: Sequence[str], *, only_stored: bool) -> list[Rejected]:
+        if self._store is None and urls:
+            context = msgspec.structs.replace(self._client.context, options=self._options)
+            self._store = await open_store(context, self._options.path)
+        new_urls = [url for url in urls if url not in self._paths]
+        downloads = [asyncio.create_task(self._download_file(url, only_stored=only_stored)) for url in new_urls]
+        try:
+            return [letter for letter in await asyncio.gather(*downloads) if letter is not None]
+        finally:
+            for download in downloads:
+                download.cancel()
+            await asyncio.gather(*downloads, return_exceptions=True)
+
+    async def _download_file(self, link: str, *, only_stored: bool) -> Rejected | None:
         self._paths[link] = None
         if (url := normalize_url(link)) is None:
             return Rejected(link, "download: this is no URL; select a link, as in `a.manual@href`", "download")
         assert self._store is not None
         name = name_file(url)
         async with self._slots:
-            if not (self._is_preview or await self._call_store(self._store.has_file, name)):
-                with translate_disk_errors(tempfile.gettempdir()), tempfile.TemporaryFile() as file:
-                    if (error := await self._fetch_with_retry(url, file)) is not None:
-                        return Rejected(url, f"download: {error}", "download")
-                    await self._call_store(_store_file, self._store, name, file)
-                self._client.context.metrics.count("downloads")
+            stored = None if self._is_preview else await self._call_store(_read_version, self._store, name)
+            if only_stored and stored is None:
+                del self._paths[link]
+                return None
+            error = None if self._is_preview else await self._store_new_version(url, name, stored)
+        if error is not None and stored is None:
+            return Rejected(url, f"download: {error}", "download")
+        if error is not None and not self._has_unchecked_file:
+            self._has_unchecked_file = True
+            self._client.context.warn(
+                f"stored files such as {name} were kept, but may be out of date: {error}; the next run asks again"
+            )
         self._paths[link] = f"{self._options.path.rstrip('/')}/{name}"
+        return None
+
+    async def _store_new_version(self, url: str, name: str, stored: _FileVersion | None) -> CollectError | None:
+        """Download a file unless the server confirms the stored version. Returns the error of a failed request."""
+        with translate_disk_errors(tempfile.gettempdir()), tempfile.TemporaryFile() as file:
+            response = await self._fetch_with_retry(url, file, stored)
+            if isinstance(response, CollectError):
+                return response
+            if response.status == 304:
+                return None
+            file.seek(0)
+            digest = await asyncio.to_thread(hashlib.file_digest, file, "sha256")
+            version = _FileVersion(digest.hexdigest(), build_conditional_headers(response.headers), bool(response.body))
+            if version != stored:
+                await self._call_store(_store_version, self._store, name, file, version, stored)
+        self._client.context.metrics.count("downloads")
         return None
 
     async def _call_store(self, call: Any, *arguments: Any) -> Any:
         with translate_disk_errors(self._options.path):
             return await asyncio.to_thread(call, *arguments)
 
-    async def _fetch_with_retry(self, url: str, file: IO[bytes]) -> CollectError | None:
+    async def _fetch_with_retry(
+        self, url: str, file: IO[bytes], stored: _FileVersion | None
+    ) -> SiteResponse | CollectError:
         try:
             with contextlib.suppress(Retryable):
-                return await self._fetch_file(url, file)
+                return await self._fetch_file(url, file, stored)
             await asyncio.sleep(RETRY_DELAY)
-            return await self._fetch_file(url, file)
+            return await self._fetch_file(url, file, stored)
         except CollectError as error:
             is_login_error = self._session is not None and error is self._session.failure
             if is_login_error or (isinstance(error, Retryable) and error.give_up_after is not None):
                 raise
             return error
 
-    async def _fetch_file(self, url: str, file: IO[bytes]) -> CollectError | None:
+    async def _fetch_file(self, url: str, file: IO[bytes], stored: _FileVersion | None) -> SiteResponse | CollectError:
         path, read = url.partition("?")[0].lower(), functools.partial(self._copy_body, file)
         # Many servers declare the compression of an archive as its Content-Encoding.
         is_archive = path.endswith((".gz", ".tgz"))
-        request = SiteRequest(url, {"Accept-Encoding": "identity"}, referrer=self._site, is_raw=is_archive)
+        conditions = stored.conditions if stored else {}
+        request = SiteRequest(
+            url, {"Accept-Encoding": "identity", **conditions}, referrer=self._site, is_raw=is_archive
+        )
         fetch = functools.partial(self._client.follow_redirects, request, read, is_large=True)
         response = await (self._session.fetch_logged_in(url, fetch, is_page=False) if self._session else fetch())
-        if response.status != 200:
+        if response.status != 200 and not (conditions and response.status == 304):
             return Permanent(f"{url} answers {response.status}", code="download")
-        if response.body and _FILE_SUFFIX.search(path):
+        if response.body and (_FILE_SUFFIX.search(path) or (stored and stored.digest and not stored.is_page)):
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
-        if response.body and not path.endswith((".htm", ".html")) and not self._has_warned:
+        if response.body and not path.endswith((".htm", ".html")) and not (stored or self._has_warned):
             self._has_warned = True
             self._client.context.warn(f"downloads such as {url} are web pages, perhaps with an error message")
-        return None
+        return response
 
     async def _copy_body(
         self, file: IO[bytes], request: HttpRequest, response: "aiohttp.ClientResponse"
@@ -174,6 +221,30 @@ def _list_urls(value: Any) -> list[str]:
     """Return the links in a field, normalized if they are URLs. Links to two pages of a file name one file."""
     links = (str(item) for item in (value if isinstance(value, list) else [value]) if item)
     return [normalize_url(link) or link for link in links]
+
+
+def _name_version_file(name: str) -> str:
+    return f".{name}.version"
+
+
+def _read_version(store: FileStore, name: str) -> _FileVersion | None:
+    """Return None if the file is missing, and an empty version if nothing is known about it."""
+    if not store.has_file(name):
+        return None
+    try:
+        return msgspec.json.decode(store.read_file(_name_version_file(name)) or b"{}", type=_FileVersion)
+    except msgspec.DecodeError:
+        return _FileVersion()
+
+
+def _store_version(
+    store: FileStore, name: str, file: IO[bytes], version: _FileVersion, stored: _FileVersion | None
+) -> None:
+    """Store the file if its content is new. A crash never leaves the description of another version beside it."""
+    if stored is None or stored.digest != version.digest:
+        store.remove_files([_name_version_file(name)])
+        _store_file(store, name, file)
+    store.replace_file(_name_version_file(name), msgspec.json.encode(version))
 
 
 def _store_file(store: FileStore, name: str, file: IO[bytes]) -> None:

@@ -101,6 +101,11 @@ class PageFetcher:
         """Download the files of records, if the task asks for it; see `Downloader.add_files`."""
         return await self._downloader.add_files(records) if self._downloader else []
 
+    async def update_files(self, records: Sequence[Record]) -> None:
+        """See `Downloader.update_files`."""
+        if self._downloader:
+            await self._downloader.update_files(records)
+
     async def aclose(self) -> None:
         if self._downloader is not None:
             self._downloader.close()

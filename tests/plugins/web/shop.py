@@ -116,7 +116,11 @@ class Shop:
             case ["api", "stock", number] if product := self.products.get(int(number)):
                 return web.json_response({"stock": product.stock})
             case ["manuals", _]:
-                return web.Response(body=build_pdf(request.path), content_type="application/pdf")
+                if request.headers.get("If-None-Match") == '"1"':
+                    return web.Response(status=304)
+                return web.Response(
+                    body=build_pdf(request.path), content_type="application/pdf", headers={"ETag": '"1"'}
+                )
         return web.Response(status=404)
 
     async def _handle_login(self, request: web.Request) -> web.Response:

@@ -250,6 +250,25 @@ async def test_a_failed_download_is_tried_again_by_the_next_run(crawler: Crawler
     assert [bool(record["manual_path"]) for record in await crawler.crawl(**options)] == [True, True]
 
 
+@pytest.mark.parametrize("mode", ["full", "incremental"])
+@pytest.mark.parametrize("headers", [{}, {"ETag": '"2"'}], ids=str)
+async def test_a_file_that_changes_is_replaced(crawler: Crawler, mode: str, headers: dict[str, str]) -> None:
+    options: dict[str, Any] = {"urls": [crawler.shop.build_url("/products/4")], "depth": 0}
+    options |= {"fields": {"manual": ".manual@href"}, "download": {"fields": ["manual"], "path": "manuals"}}
+    (record,) = await crawler.crawl(mode, **options)
+    file = crawler.folder / record["manual_path"]
+    crawler.answer_path("/manuals/2.pdf", body=b"second edition", headers=headers)
+    await crawler.crawl(mode, **options)
+    assert file.read_bytes() == b"second edition"
+    inode = file.stat().st_ino
+    await crawler.crawl(mode, **options)
+    assert (file.stat().st_ino, crawler.warnings) == (inode, [])
+    crawler.answer_path("/manuals/2.pdf", text="<h1>Sorry", content_type="text/html")
+    assert all(record["manual_path"] for record in await crawler.crawl(mode, **options))
+    assert file.read_bytes() == b"second edition"
+    assert "may be out of date" in crawler.warnings[0]
+
+
 async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
     await crawler.crawl("full", **WAYS["details"] | {"fields": {"name": "h2", "cost": ".cost"}})
     found = {each.name: bool(each.hits) for each in crawler.source.list_selector_matches()}

@@ -182,10 +182,16 @@ async def test_each_file_is_downloaded_once(shop: Shop, tmp_path: Path) -> None:
     crawl.assert_complete()
     for record, product in zip(crawl.products, shop.products.values(), strict=True):
         assert (tmp_path / record["manual_path"]).read_bytes() == build_pdf(product.manual_path)
-    assert len([*(tmp_path / "files").iterdir()]) == len({product.manual_path for product in shop.products.values()})
-    shop.requested_paths.clear()
-    assert (await Crawl(shop, tmp_path).run(**options)).products == crawl.products
-    assert not [path for path in shop.requested_paths if path.endswith(".pdf")]
+    assert len([*(tmp_path / "files").glob("*.pdf")]) == len(
+        {product.manual_path for product in shop.products.values()}
+    )
+    shop.api.requests.clear()
+    again = await Crawl(shop, tmp_path).run(**options)
+    assert (again.products, again.warnings) == (crawl.products, crawl.warnings)
+    conditions = {
+        request.headers.get("If-None-Match") for request in shop.api.requests if request.path.endswith(".pdf")
+    }
+    assert conditions == {'"1"'}
 
 
 @pytest.mark.parametrize("fault", ["404", "500", "page", "large", "private", "file"])
