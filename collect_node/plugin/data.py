@@ -247,9 +247,9 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
             "full_streams": set for the plan of a run: how many streams it copies in full; 1 if it has only one.
         source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
             empty, an empty `ranges` means that no part is missing.
-        replaced_positions: Set for the plan of a full run without `source_state`: shard key -> final position in the
-            published run that it will replace. That run may have had other options. Empty if it was pruned; None if
-            nothing was published since the task last started over.
+        replaced_positions: Set for the plan of a run without `source_state`: shard key -> final position in the last
+            published run. That run may have had other options. Empty if it was pruned; None if nothing was published
+            since the task last started over. An incremental task, or one with streams, has it only after an edit.
         schema: Set for the shards of a run: what its plan has left in `Source.schema`.
         stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
         needs_schema: False if no sink stores types, so that the plan need not infer any.

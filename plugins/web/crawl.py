@@ -170,9 +170,14 @@ def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] 
         return request.source_state.get("crawl")
     if not request.replaced_positions:
         return [None]
-    return [
-        position for old, position in request.replaced_positions.items() if old == key or hash_value("") in (old, key)
-    ]
+    return [position for old, position in request.replaced_positions.items() if _do_shards_overlap(old, key)]
+
+
+def _do_shards_overlap(first: str, second: str) -> bool:
+    """Check whether the shards with these keys collect the same stream, and have a site in common."""
+    first_site, _, first_stream = first.partition(".")
+    second_site, _, second_stream = second.partition(".")
+    return first_stream == second_stream and (first_site == second_site or hash_value("") in (first_site, second_site))
 
 
 class _Visit(NamedTuple):
@@ -281,6 +286,8 @@ class _Crawl:
     async def _restore_state(self, context: CollectContext) -> None:
         self._history, incremental = CrawlHistory(self._cache, context), context.request.mode == "incremental"
         await self._history.load(self._scope)
+        if incremental and self._history.edited:
+            self._history.items.clear()  # the sink needs every record again, and the keys may be different ones
         if incremental:
             await self._history.load_sent_items()
         self._recorder = ItemRecorder(

@@ -95,7 +95,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
     `notes`: only for a job that plans: the source state that earlier runs have left. A job that receives records gets
     the `earlier_specs` of its task.
-    `replaced`: only for a job that plans a full run; see `CollectRequest`.
+    `replaced`: only for a job that plans a run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and

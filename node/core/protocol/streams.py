@@ -1,11 +1,13 @@
 """Narrows a job to one stream, so that it runs like the job of a task with a single table."""
 
+from typing import Any
+
 from msgspec import json
 from msgspec.structs import replace
 
 from collect_node.plugin import Since
 from node.core.protocol.jobs import Job, TaskPast
-from state.facts import StreamPlan, StreamState
+from state.facts import StreamPlan, StreamState, make_publish_key, split_shard_key
 
 
 def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
@@ -22,9 +24,18 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
         since=None if stream.since is None else Since(stream.cursor_field, *stream.since),
         cursor=stream.cursor if stream.cursor_field else None,
         replaces=stream.mode == "full" or stream.refreshes,
-        replaced=None,
+        replaced=_narrow_positions(job.replaced or {}, stream),
         past=job.past and _narrow_past(job.past, stream, state),
     )
+
+
+def _narrow_positions(positions: dict[str, Any], stream: StreamPlan) -> dict[str, Any] | None:
+    """Return the final positions of the stream's last result; None if it has none, or the user has given it up."""
+    publish_key = make_publish_key(stream.name)
+    if stream.refreshes or publish_key not in positions:
+        return None
+    shards = ((*split_shard_key(key), position) for key, position in positions.items() if key != publish_key)
+    return {key: position for name, key, position in shards if name == stream.name}
 
 
 def _narrow_past(past: TaskPast, stream: StreamPlan, state: StreamState) -> TaskPast:

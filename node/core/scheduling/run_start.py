@@ -28,7 +28,7 @@ from node.core.scheduling.quarantine import get_inherited_crashes
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.stream_state import collect_stream_states
+from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
@@ -405,7 +405,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         schema=run.schema,
         legacy=task.is_legacy,
         load_ms=run.load_ms,
-        replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
+        replaced=_find_replaced_positions(task, run) if plans and not source_state else None,
     )
 
 
@@ -424,7 +424,13 @@ def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
 
 
 def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | None:
-    """Return the final positions of the last published run, as `CollectRequest.replaced` describes them."""
+    """Return the final positions of the last published run, as `CollectRequest` describes them."""
+    mode = run.effective.spec.mode
+    has_streams = has_separate_streams(task.facts)
+    if mode == "range" or ((has_streams or mode != "full") and not task.desired.spec_revision):
+        return None
+    if has_streams:
+        return _find_stream_positions(task) or None
     runs, reset = task.facts.runs, task.desired.reset_generation
     for name in sorted(runs.keys() - task.replay_runs, reverse=True):
         if (fact := merge.pick_run_fact(runs[name].facts)) is not None and fact.published:
@@ -434,6 +440,28 @@ def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | N
             return {key: shard.position for key, shard in ended.items()}
     pruned = any(summary.states.get(state) for summary in task.facts.summaries for state in GOOD_STATES)
     return {} if pruned and not 0 < reset == run.generation else None
+
+
+def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
+    """Return shard key -> final position, from the last run that has published each stream since the task's reset.
+
+    If that run was pruned, the stream has only the key of its publishing shard.
+    """
+    runs = task.facts.runs
+    reset = task.desired.reset_generation
+    positions: dict[str, Any] = {}
+    for name in sorted(runs.keys() - task.replay_runs, reverse=True):
+        if (fact := merge.pick_run_fact(runs[name].facts)) is None or fact.generation < reset:
+            continue
+        ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
+        published = {key for key, shard in ended.items() if shard.state == "succeeded" and key not in positions}
+        for key, shard in ended.items():
+            if make_publish_key(split_shard_key(key)[0]) in published:
+                positions[key] = shard.position
+    pruned = (state for summary in task.facts.summaries for state in summary.streams if state.published)
+    return {
+        make_publish_key(state.plan.name): None for state in pruned if state.plan.task_generation >= reset
+    } | positions
 
 
 def _count_committed_letters(run: LiveRun) -> int:
