@@ -79,6 +79,7 @@ class StreamNames:
         is_declared = registry.get_source(spec.source["plugin"]).declares_fields
         self.uses = [use for use in self.uses if use.step != SINK or _is_checked_for_sink(use, is_declared=is_declared)]
         optional = {name for step in self.steps if step.names.stream in ("", stream) for name in step.names.optional}
+        self.optional_masks = [use for use in self.uses if use.name in optional and use.option in ("mask", "drop")]
         self.uses = [use for use in self.uses if use.name not in optional]
 
     def _add_step(self, index: int, names: TransformNames, *, is_shared: bool) -> None:
@@ -132,7 +133,7 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) ->
         message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
     if use.option == "where" and not _PLAIN_NAME.fullmatch(use.name):
         message += " where is not SQL: it compares one field with one value"
-    elif use.option not in ("key", "required"):
+    elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
     return Permanent(message, code="field")
 
@@ -234,6 +235,17 @@ class NameBinder:
             if use.name not in declared and fields is None:
                 fields = list_batch_fields(batch) if transform is None else transform.list_received_fields(batch)
             self.bind_field(stream, use, fields or declared)
+        self._check_optional_masks(stream, step, batch)
+
+    def _check_optional_masks(self, stream: str, step: int, batch: Batch) -> None:
+        """Raise Permanent if a field differs only in case from an optional one that is hidden, and would be copied."""
+        names = self.describe_stream(stream)
+        if uses := {use.name.casefold(): use for use in names.optional_masks if use.step == step}:
+            hidden = {use.name for use in (*names.optional_masks, *names.uses) if use.option in ("mask", "drop")}
+            for field in list_batch_fields(batch):
+                if field not in hidden and (use := uses.get(field.casefold())):
+                    message = f"{use.option} names {use.name!r}, but the field is spelt {field!r}; name both spellings"
+                    raise Permanent(message, code="field")
 
     def bind_field(self, stream: str, use: FieldUse, fields: Collection[str]) -> None:
         """Record that a name is among these fields, or raise Permanent if the stream needs it."""

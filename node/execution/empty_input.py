@@ -26,8 +26,12 @@ from plugins.registry import PluginRegistry
 
 EMPTY_INPUT = "empty-input"
 """The code of the error."""
-_DOCUMENT_START = re.compile(r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$)", re.IGNORECASE)
-"""Matches the name of a column if a web page, or an XML or JSON document, was read as CSV."""
+_DOCUMENT_START = re.compile(
+    r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$|(http\S* )?[45]\d\d[ :-]+"
+    r"(bad |unauthori|forbidden|not found|too many|internal server|service (temporarily )?unavailable|gateway time))",
+    re.IGNORECASE,
+)
+"""Matches the name of a column if a web page, an XML or JSON document, or an HTTP status line was read as CSV."""
 _NOT_A_LETTER = re.compile(r"[^a-z]")
 _ERROR_KEYS = frozenset({"error", "errors", "errormessage", "errordescription", "exception", "fault"})
 _MESSAGE_KEYS = frozenset({"message", "msg", "detail", "details", "description", "reason", "title", "code", "status"})

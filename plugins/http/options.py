@@ -273,7 +273,7 @@ def check_url_template(template: str) -> None:
         url = URL()
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
-    if fault := find_unknown_placeholder(template):
+    if fault := find_unknown_placeholder(template.replace("{stream}", "_")):  # the node fills that one in
         raise InvalidOption("url", fault, remedy="write the value itself; for a literal brace, write %7B or %7D")
     if url is not None and (url.user is not None or url.password is not None):
         raise InvalidOption("url", "contains a user name or password", remedy='use auth = {type = "basic", …}')

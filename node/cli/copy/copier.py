@@ -179,6 +179,8 @@ class Copier:
         )
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
         self._confirm_single_files()
+        if reader is None:
+            self._refuse_unknown_columns()
         if reader is not None and _has_other_settings(reader.effective.spec, job.task.spec):
             await self._replace_steps()
             reader = self._node.open_task()
@@ -251,6 +253,21 @@ class Copier:
         """Check whether the task in this state folder was the last to write there."""
         reader = self._node.find_task()
         return bool(reader and sink.identity and sink.identity.created_ms == reader.group.created_ms)
+
+    def _refuse_unknown_columns(self) -> None:
+        """Without its state, a copy that hides fields cannot tell which tables and columns of the source are new."""
+        steps = (bind_transform(self._registry, table) for table in list_all_transforms(self._job.task.spec))
+        evolves = any(plugin.describe_names(bound).accepts_new_fields for plugin, bound in steps)
+        if not self._hides_fields or evolves or self._options.accept_new:
+            return
+        for sink in self._list_sinks():
+            identity = sink.identity
+            if sink.content.has_records and identity and identity.transforms and identity.request == self._node.request:
+                raise UsageError(
+                    f"{describe_sink(sink.table)} was copied with other options, or the state of that copy is lost. "
+                    "So new columns and tables cannot be held back, although the copy hides fields; check that all "
+                    "sensitive ones are masked, and add --accept-new"
+                )
 
     def _confirm_single_files(self) -> None:
         origin = self._get_file_origin()

@@ -438,9 +438,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     return TaskRequirements(
         plugins=frozenset(plugins),
-        secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(
-            list_connection_keys(spec)
-        ),
+        secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(list_connection_keys(spec)),
         roots=roots,
         origin=origin,
         placement=spec.placement,

@@ -645,6 +645,11 @@ class FileSource(Source[FileOptionsT]):
         size = self.planned_bytes / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
             whole = [self._pin_whole_file(input_file) for input_file in inputs]
+            if len(inputs) > 1 and (empty := [input_file.name for input_file in inputs if input_file.size == 0]):
+                self.context.warn(
+                    f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
+                    "it and run again, and otherwise remove the file"
+                )
             self._plan_schema(request, whole)
             return self._plan_shards(whole, size)
         seen_files = request.source_state

@@ -30,3 +30,31 @@ def test_a_masked_copy_holds_back_a_new_column_and_stops_at_a_renamed_one(capsys
     Path("people.csv").write_text("id,email,backup\n1,private,public\n")
     read_result("task.toml", "--accept-new")
     assert "public" in Path("copy.jsonl").read_text()
+
+
+def test_other_options_do_not_lift_the_hold_on_a_new_column() -> None:
+    Path("task.toml").write_text(TASK.replace('"jsonl", path = "copy.jsonl"', '"sqlite", path = "c.db", table = "t"'))
+    Path("people.csv").write_text("id,email\n1,private\n")
+    read_result("task.toml")
+    Path("people.csv").write_text("id,email,backup\n1,private,private\n")
+    assert "add --accept-new" in read_error("task.toml", "--set", "retry.attempts=10")[1]
+    assert b"private" not in Path("c.db").read_bytes()
+    read_result("task.toml", "--set", "retry.attempts=10", "--accept-new")
+    assert b"private" in Path("c.db").read_bytes()
+
+
+def test_an_optional_mask_stops_at_another_spelling() -> None:
+    Path("task.toml").write_text(TASK.replace("} }]", '}, optional = ["email"] }]'))
+    Path("people.csv").write_text("id,Email\n1,private\n")
+    assert "the field is spelt 'Email'" in read_error("task.toml")[1]
+
+
+def test_a_status_line_replaces_nothing_and_an_empty_file_is_named() -> None:
+    arguments = ("*.csv", "c.db", "--sink-table", "t")
+    Path("a.csv").write_text("id\n1\n")
+    read_result(*arguments)
+    Path("a.csv").write_text("502 Bad Gateway\nnginx\n")
+    assert "the earlier result stays" in read_error(*arguments)[1]
+    Path("a.csv").write_text("id\n1\n")
+    Path("b.csv").touch()
+    assert "b.csv: zero bytes" in " ".join(read_result(*arguments).warnings)
