@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import zipfile
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 
@@ -24,14 +25,19 @@ from tests.connectors.clickhouse_server import Database, run_clickhouse
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture
 from tests.docs.tasks import WITH_CLICKHOUSE, run_tasks
-from tests.integration.test_postgresql_changes import BANK, Replication, generate_transaction
-from tests.integration.test_postgresql_changes import task as task  # noqa: PLC0414 -- a fixture
+from tests.integration.test_postgresql_changes import BANK, Replication, generate_transaction, start_replication
 from tests.plugins.test_routes import pki as pki  # noqa: PLC0414 -- a fixture
 from tests.plugins.test_routes import read_files, read_records
 from tests.scenarios import flights
 from tests.scenarios.mesh import COMMAND, Mesh, list_executors, submit_task, wait_for_end, wait_for_records, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+@pytest.fixture
+async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(postgresql_logical, tmp_path) as replication:
+        yield replication
 
 
 async def test_a_mirror_equals_postgresql(task: Replication, db: Database) -> None:

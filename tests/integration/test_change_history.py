@@ -8,7 +8,7 @@ import shutil
 import signal
 import uuid
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,6 @@ from tests.integration.test_postgresql_changes import (
     generate_transaction,
     start_replication,
 )
-from tests.integration.test_postgresql_changes import task as task  # noqa: PLC0414 -- a fixture
 from tests.plugins.buckets import Place, remote
 from tests.scenarios.mesh import fetch_shards, wait_until
 
@@ -38,6 +37,12 @@ SMALL_BANK = BANK.replace("25000", "500")
 COLUMNS = {"accounts": ("id", "balance", "photo"), "notes": ("shop", "id", "body"), "visits": ("account", "amount")}
 KEYS = {"accounts": ("id",), "notes": ("shop", "id")}
 Row = dict[str, Any]
+
+
+@pytest.fixture
+async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(postgresql_logical, tmp_path) as replication:
+        yield replication
 
 
 def apply_history(table: str, records: Iterable[Row]) -> Counter[tuple[Any, ...]]:
