@@ -507,7 +507,11 @@ def convert_fields(
             problems.add(f"{pointer}/{escape_pointer(name)}", f"{name!r} is missing", remedy=f"add {name!r}")
     if any(field.required and field.name not in values for field in fields.values()):
         return None
-    return shape(**values)
+    try:
+        return shape(**values)
+    except ValueError as error:  # the section checks its own values
+        problems.add(pointer, str(error))
+        return None
 
 
 def convert_value(type_: Any, value: Any, pointer: str, problems: SpecProblems) -> tuple[bool, Any]:
