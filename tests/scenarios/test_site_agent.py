@@ -102,6 +102,10 @@ async def test_site_joins_without_a_link_and_follows_the_main_mesh(tmp_path: Pat
             async def has_no_task() -> bool:
                 return not [at async for at in owner.iter_tasks()]
 
+            await client.control_task("sales", "pause")  # a site keeps a task that has undelivered records
+            await mesh.wait_for_report(
+                "berlin", "sales", lambda seen: seen.state == "paused" and not seen.backlog_bytes
+            )
             await client.delete_task("sales", yes=True)
             await wait_until(has_no_task, "the site removes the task")
 

@@ -43,7 +43,12 @@ from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.plugins.databases import ScratchDatabase, open_session, query_file
 from tests.plugins.test_sqlalchemy import URL, Database
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning"),
+    # Firebird's driver raises this in a weak reference's callback if a statement is freed after its connection.
+    pytest.mark.filterwarnings("ignore:.*Connection.__stmt_deleted:pytest.PytestUnraisableExceptionWarning"),
+]
 SEEDS = range(int(os.environ.get("SITES_SEEDS", "1")))
 DIALECTS = ["sqlite", "duckdb", "postgresql", "mariadb"]
 
