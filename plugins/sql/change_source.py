@@ -28,14 +28,13 @@ from plugins.changes.source import ChangeSource
 from plugins.sql import relation, scan
 from plugins.sql.batches import estimate_bytes
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
-from plugins.sql.database import PLACEHOLDER, Database, RowPage, match_keys
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, match_keys
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
 from plugins.sql.selections import count_rows, read_selection, split_integer_key
 from plugins.sql.shards import has_irregular_key, plan_shards
 from plugins.sql.snapshot import SnapshotScan
-from plugins.sql.state import TABLES
 
 KEYS_PER_STATEMENT = 200
 """Rows that `fetch_rows` reads at once."""
@@ -118,8 +117,10 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         if self.options.table:
             return [self.options.table]
         names, own = await db.list_tables(self.options.schema), set[str]()
-        if self._task and TABLES in names:
-            written = f"SELECT name FROM {db.quote_table(self.options.schema, TABLES)} WHERE task = {PLACEHOLDER}"  # noqa: S608
+        if self._task and STATE_TABLE_LIST in names:
+            written = (
+                f"SELECT name FROM {db.quote_table(self.options.schema, STATE_TABLE_LIST)} WHERE task = {PLACEHOLDER}"  # noqa: S608
+            )
             with contextlib.suppress(Permanent):  # they belong to another user
                 own = {name for (name,) in await db.fetch_rows(written, self._task)}
         return [name for name in names if self.selects_table(name) and name not in own]

@@ -25,10 +25,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
 from plugins.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
-from plugins.sql import postgresql_snapshot
 from plugins.sql.batches import BatchReader
 from plugins.sql.connection import connect_database
-from plugins.sql.database import Database
+from plugins.sql.database import Database, JoinedSnapshot
 from plugins.sql.relation import Relation
 from plugins.sql.scan import SeveralPages
 from plugins.sql.server import STALL_TIMEOUT
@@ -63,7 +62,7 @@ class Holder:
             try:
                 await db.begin_snapshot()
                 if db.exports_snapshots:
-                    await postgresql_snapshot.export_snapshot(context, db, holder.id, exported)
+                    await db.export_snapshot(context, holder.id, exported)
             except BaseException:
                 await db.close()
                 raise
@@ -247,10 +246,9 @@ async def _attach_snapshot(
         if holder is None:
             raise SnapshotLost(INTERRUPTED)
         return replace(reader, db=holder.db, guard_page=functools.partial(holder.guard_page, reader.relation))
-    imported = postgresql_snapshot.ImportedSnapshot(reader.db, snapshot.id, reader.relation.source)
-    await imported.find_holders()
+    imported = await reader.db.join_snapshot(snapshot.id, reader.relation.source)
     if holder is None and imported.wants_holder and not (snapshot.first and snapshot.last):
-        joining = {} if plugin.shared is None else plugin.shared.setdefault(postgresql_snapshot.ImportedSnapshot, {})
+        joining = {} if plugin.shared is None else plugin.shared.setdefault(JoinedSnapshot, {})
         if joining.setdefault(snapshot.id, imported) is imported:
             try:
                 with contextlib.suppress(SnapshotLost):  # the other holders may be enough

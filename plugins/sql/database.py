@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginContext, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
+from plugins.sql.coercion import ValueCheck, build_fraction_check
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -29,6 +30,8 @@ MAX_LOCK_RETRY_SECONDS = 3600.0
 TIME_KINDS = ("date", "datetime", "timestamp")
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
+STATE_TABLE_LIST = "_collect_tables"
+"""The table in which the sink lists the tables that each task writes."""
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
 Row = Sequence[Any]
@@ -236,6 +239,19 @@ FetchRows = Callable[[int], Awaitable[RowPage]]
 """Fetches the next rows of a result, at most as many as its argument says. At the end it returns none."""
 
 
+class JoinedSnapshot(abc.ABC):
+    """A snapshot that another connection has exported, as one shard reads it."""
+
+    exported: list[str]
+    """The exports that the holders of the snapshot have announced."""
+    wants_holder: bool
+    """Whether this node should add a holder."""
+
+    @abc.abstractmethod
+    def guard_page(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Run the block in a transaction that has the snapshot. Raises SnapshotLost."""
+
+
 class Database(abc.ABC):
     """One connection. It serves one statement at a time. All errors are CollectErrors that name the remedy."""
 
@@ -395,6 +411,17 @@ class Database(abc.ABC):
 
     async def begin_snapshot(self) -> None:
         """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
+        raise NotImplementedError
+
+    async def export_snapshot(self, context: PluginContext, snapshot_id: str, exported: str) -> None:
+        """Offer the snapshot of `begin_snapshot` to other connections, if `exports_snapshots`. Raises SnapshotLost.
+
+        `exported` names the export of another holder, which this transaction adopts first; "" if there is none.
+        """
+        raise NotImplementedError
+
+    async def join_snapshot(self, snapshot_id: str, source: str) -> JoinedSnapshot:
+        """Find an exported snapshot in order to read `source`, the SQL after FROM. Raises SnapshotLost."""
         raise NotImplementedError
 
     async def renew_snapshot(self) -> None:
@@ -638,6 +665,10 @@ class Database(abc.ABC):
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """Tell whether the values of a field go to `encode_column` without being converted to the column's type."""
         return False
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        """Return the check for a stored column; None if the database stores or refuses every value of its type."""
+        return build_fraction_check(column)
 
     @abc.abstractmethod
     def can_store_special(self, target: Type, value: Any) -> bool:

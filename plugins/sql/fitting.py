@@ -32,7 +32,7 @@ from collect_node.plugin.context import SITE
 from collect_node.plugin.evolution import SchemaEvolution, transpose_records
 from collect_node.plugin.values import to_json_value
 from plugins.site_tables import SITE_TYPES
-from plugins.sql.coercion import ValueCheck, build_value_check
+from plugins.sql.coercion import ValueCheck
 from plugins.sql.columns import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.sql.database import TableSchema
 from plugins.sql.ownership import TableOwnership
@@ -179,7 +179,7 @@ class TableFitter(SinkPart):
             for column in stored
             if column.native
             and column.native != sources.get(fold(column.name))
-            and (check := build_value_check(column))
+            and (check := self.db.build_value_check(column))
         }
 
     def _refuse_coerced_values(self, batch: Batch, columns: ColumnValues, checks: _Checks) -> None:

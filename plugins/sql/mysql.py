@@ -25,6 +25,7 @@ from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers
 from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.snapshots import SnapshotLost
 from plugins.sql import mysql_types
+from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     PLACEHOLDER,
     TIME_KINDS,
@@ -817,6 +818,9 @@ class Mysql(ServerDatabase):
         """A boolean of MySQL is a `tinyint(1)`, which also holds other small numbers."""
         is_flag = column.native == (mysql_types.SYSTEM, "tinyint(1)")
         return is_flag and field is not None and (field.native == column.native or field.type.kind in INTEGER_RANGES)
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        return build_fraction_check(column) or mysql_types.build_value_check(column.native[1] if column.native else "")
 
     def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
         return isinstance(value, str) and _SPECIAL_TIME.fullmatch(value) is not None

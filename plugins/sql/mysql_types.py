@@ -4,12 +4,14 @@ The declaration of a table's text column ends with its collation, as in `varchar
 server may not have that collation. MariaDB stores JSON as text with a check; such a column is declared as `json`.
 """
 
+import math
 import re
 
 from msgspec.structs import replace
 
 from collect_node.plugin import types
 from collect_node.plugin.types import Field, Type
+from plugins.sql.coercion import ValueCheck, list_arguments
 from plugins.sql.declarations import fill_declaration, look_up_type, strip_arguments
 
 SYSTEM = "mysql"
@@ -140,3 +142,21 @@ def fit_into_key(column: Field, max_bytes: int, collation: str) -> Field:
     if name in ("char", "varchar", "enum", "set"):
         return declare_field(column, f"{declaration} COLLATE {own or collation}")
     return column
+
+
+def build_value_check(declaration: str) -> ValueCheck | None:
+    """Return the check for values that a column of this declaration would change without an error, or None."""
+    match find_type_name(declaration), list_arguments(declaration):
+        case "float" | "double" as name, [_, scale]:
+            tolerance = 2**-24 if name == "float" else 0
+            return lambda value: math.isclose(round(value, scale), value, rel_tol=tolerance)
+        case "char", _:
+            return lambda value: not str(value).endswith(" ")
+        case "binary", [length]:
+            return lambda value: len(value) == length
+        case "year", _:
+            return lambda value: not 0 < value < 100
+        case "enum" | "set" as name, _ if is_declaration(declaration) and "\\" not in declaration:
+            members = {"", *(text.replace("''", "'") for text in re.findall("'((?:[^']|'')*)'", declaration))}
+            return lambda value: members.issuperset(value.split(",") if name == "set" else [value])
+    return None

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginContext, Record, Retryable
 from collect_node.plugin.exact_json import from_json
 from collect_node.plugin.types import Field, Type
 from collect_node.plugin.values import ZERO_DATE
 from plugins import row_security
 from plugins.sql import postgresql_copy, postgresql_types, postgresql_values
+from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
     PLACEHOLDER,
@@ -41,6 +42,7 @@ from plugins.sql.database import (
     build_lock_wait_error,
 )
 from plugins.sql.postgresql_copy import CopyPart
+from plugins.sql.postgresql_snapshot import ImportedSnapshot, export_snapshot
 from plugins.sql.postgresql_wire import parse_type_modifiers, record_messages
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
@@ -326,10 +328,15 @@ class Postgresql(ServerDatabase):
             return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
         return {}
 
-    @property
-    def announced_pid(self) -> int:
-        """The process id that the server has sent at the login. A pooler makes one up."""
-        return int(self._connection.get_server_pid())
+    async def export_snapshot(self, context: PluginContext, snapshot_id: str, exported: str) -> None:
+        await export_snapshot(
+            context, self, snapshot_id, exported=exported, announced_pid=int(self._connection.get_server_pid())
+        )
+
+    async def join_snapshot(self, snapshot_id: str, source: str) -> ImportedSnapshot:
+        snapshot = ImportedSnapshot(self, snapshot_id, source)
+        await snapshot.find_holders()
+        return snapshot
 
     def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """A statement on its own needs two more round trips; see `_ensure_transaction`."""
@@ -637,6 +644,11 @@ class Postgresql(ServerDatabase):
     def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
         """An array may have any number of dimensions, whatever its declaration says."""
         return column.type.kind == "list"
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        return build_fraction_check(column) or postgresql_types.build_value_check(
+            column.native[1] if column.native else ""
+        )
 
     def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
         return not (isinstance(value, str) and ZERO_DATE.fullmatch(value))

@@ -15,15 +15,11 @@ import re
 import socket
 import zlib
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, cast
 
 from collect_node.plugin import Permanent, PluginContext
 from plugins.snapshots import SnapshotLost
 from plugins.sql.connection import connect_database
-from plugins.sql.database import PLACEHOLDER, Database
-
-if TYPE_CHECKING:
-    from plugins.sql.postgresql import Postgresql
+from plugins.sql.database import PLACEHOLDER, Database, JoinedSnapshot
 
 POOLER_WAIT = 3.0
 """Seconds in which a pooler must offer a second server connection. Otherwise the holder would starve the shards."""
@@ -56,12 +52,14 @@ def _name_node() -> str:
     return f"{zlib.crc32(f'{socket.gethostname()} {os.getppid()}'.encode()) % 0x10000:04x}"
 
 
-async def export_snapshot(context: PluginContext, db: Database, snapshot_id: str, exported: str) -> None:
-    """Export the snapshot of a new transaction. `exported`: adopt that one first. Raises SnapshotLost."""
+async def export_snapshot(
+    context: PluginContext, db: Database, snapshot_id: str, *, exported: str, announced_pid: int
+) -> None:
+    """See `Database.export_snapshot`. `announced_pid`: the server process that was named when `db` connected."""
     if exported:
         await db.execute(f"SET TRANSACTION SNAPSHOT '{exported}'")
     [[export, pid]] = await db.fetch_rows("SELECT pg_export_snapshot(), pg_backend_pid()")
-    is_pooled = pid != cast("Postgresql", db).announced_pid
+    is_pooled = pid != announced_pid
     name = f"{_PREFIX} {snapshot_id} {POOLED if is_pooled else _name_node()} {export}"
     await db.fetch_rows(f"SELECT set_config('application_name', {PLACEHOLDER}, true)", name)
     if is_pooled:
@@ -74,16 +72,14 @@ async def export_snapshot(context: PluginContext, db: Database, snapshot_id: str
                 raise SnapshotLost("the connection pooler had no server connection to spare; raise its pool size")
 
 
-class ImportedSnapshot:
+class ImportedSnapshot(JoinedSnapshot):
     """A snapshot as one shard reads it. `source`: the SQL after FROM."""
 
     def __init__(self, db: Database, snapshot_id: str, source: str) -> None:
         self._db, self._id, self._source = db, snapshot_id, source
         self._gone: set[str] = set()
-        self.exported: list[str] = []
-        """The exports that the holders have announced."""
+        self.exported = []
         self.wants_holder = False
-        """Whether this node should add a holder."""
 
     async def find_holders(self) -> None:
         """Raise SnapshotLost if none is left."""
@@ -96,7 +92,6 @@ class ImportedSnapshot:
 
     @contextlib.asynccontextmanager
     async def guard_page(self) -> AsyncIterator[None]:
-        """Run the block in a transaction that has the snapshot. Raises SnapshotLost."""
         while True:
             async with self._db.transaction(read_only=True):
                 if await self._import_snapshot():

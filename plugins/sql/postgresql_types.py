@@ -11,9 +11,13 @@ from msgspec.structs import replace
 
 from collect_node.plugin import types
 from collect_node.plugin.types import Field, Type
+from collect_node.plugin.values import convert_value
+from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type, strip_arguments
 
 SYSTEM = "postgresql"
+_CUT_UNITS = {"year": "[MDT]", "month": "[DT]", "day": "T", "hour": "T.*[MS]", "minute": "S"}
+"""The last field of an interval's declaration -> the parts of an ISO 8601 duration that it cuts off."""
 """The first part of `Field.native`."""
 FROM_NATIVE = {
     "boolean": "boolean",
@@ -105,3 +109,13 @@ def choose_column(field: Field) -> Field:
     if system != SYSTEM or not is_declaration(declaration) or from_native_type(declaration) != field.type:
         declaration = to_native_type(field.type)
     return replace(field, type=from_native_type(declaration), native=(SYSTEM, declaration))
+
+
+def build_value_check(declaration: str) -> ValueCheck | None:
+    """Return the check for values that a column of this declaration would change without an error, or None."""
+    if limit := {"name": 63, '"char"': 1}.get(declaration.removeprefix("pg_catalog.")):
+        return lambda value: len(value.encode(errors="replace")) <= limit
+    if declaration.startswith("interval ") and (cut := _CUT_UNITS.get(strip_arguments(declaration).split()[-1])):
+        interval = types.Type("interval")
+        return lambda value: (text := convert_value(value, interval)) == "PT0S" or not re.search(cut, text)
+    return None

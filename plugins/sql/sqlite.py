@@ -26,6 +26,7 @@ from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.exact_json import JsonText, from_json
 from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
 from plugins.sql import sqlite_types
+from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import (
     PLACEHOLDER,
     ChangeCounter,
@@ -395,6 +396,9 @@ class Sqlite(Database):
         """A column without a type holds any value. So does any column, if the source's is declared in the same way."""
         is_alike = field is not None and field.native == column.native and column.type.kind != "binary"  # base64
         return column.type == NULL or is_alike
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        return sqlite_types.build_value_check(column)
 
     def can_store_special(self, target: Type, value: Any) -> bool:
         return not (isinstance(value, float) and math.isnan(value))

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from collect_node.plugin import types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
 from collect_node.plugin.types import Field, Type
+from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type
 
 SYSTEM = "sqlite"
+_NUMERIC_TEXT = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)(e[+-]?\d+)?\s*", re.ASCII | re.IGNORECASE)
 """The first part of `Field.native`."""
 FROM_NATIVE = {
     "integer": "int64",
@@ -101,3 +103,10 @@ def choose_column(field: Field) -> Field:
     if system != SYSTEM or not is_declaration(declaration):
         declaration = to_native_type(field.type)
     return replace(field, type=from_native_type(declaration), native=(SYSTEM, declaration))
+
+
+def build_value_check(column: Field) -> ValueCheck | None:
+    """Return the check for text that a column with numeric affinity would store as a number, or None."""
+    if column.type == types.NULL and has_numeric_affinity(column.native[1] if column.native else ""):
+        return lambda value: not (isinstance(value, str) and _NUMERIC_TEXT.fullmatch(value))
+    return None

@@ -25,9 +25,11 @@ import msgspec
 from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
 from plugins.positions import encode_position
 from plugins.runs import rank_run
-from plugins.sql.database import PLACEHOLDER, Database, Row
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
 
-TARGETS, POSITIONS, TABLES = "_collect_targets", "_collect_positions", "_collect_tables"
+TARGETS = "_collect_targets"
+POSITIONS = "_collect_positions"
+TABLES = STATE_TABLE_LIST
 COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "

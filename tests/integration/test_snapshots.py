@@ -20,7 +20,6 @@ from collect_node.plugin.testing import make_context
 from collect_node.schema.tasks import Task
 from plugins.snapshots import SnapshotLost
 from plugins.sql.connection import connect_database
-from plugins.sql.postgresql_snapshot import ImportedSnapshot, export_snapshot
 from plugins.sql.source import SqlSourceOptions
 from tests.plugins.databases import ScratchDatabase, Session, connect_session
 from tests.scenarios.mesh import Mesh, Node, fetch_task, list_executors, set_rate, wait_for_end, wait_until
@@ -332,9 +331,9 @@ async def test_postgresql_notices_what_a_snapshot_does_not_cover(postgresql: str
     holder, reader = await connect_database(context), await connect_database(context)
     try:
         await holder.begin_snapshot()
-        await export_snapshot(context, holder, "id", "")
+        await holder.export_snapshot(context, "id", "")
         base.run(*change.split(";"))
-        await (snapshot := ImportedSnapshot(reader, "id", "v")).find_holders()
+        snapshot = await reader.join_snapshot("id", "v")
         with pytest.raises(SnapshotLost, match="truncated") if is_lost else contextlib.nullcontext():
             async with snapshot.guard_page():
                 assert not await reader.fetch_rows("SELECT * FROM v")
