@@ -31,10 +31,10 @@ from node.core.machine import Core, CoreConfig
 from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import BundleReport, JobReport
 from node.core.quorum.quorum import LeaseConfig
-from node.execution.programs import list_programs
-from node.execution.roots import build_roots
-from node.execution.runner import Runner
-from node.execution.secrets import Secrets
+from node.execution.host.programs import list_programs
+from node.execution.host.roots import build_roots
+from node.execution.host.secrets import Secrets
+from node.execution.workers.runner import Runner
 from node.files import CannotStart, DataDirectory
 from node.membership.bootstrap import JoinOptions, StartDecision, decide_startup
 from node.membership.join_client import enroll_with_token
@@ -62,8 +62,8 @@ from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, C, Service, ServiceHost, make_services
 from node.services import SERVICES
+from node.services.site_uplink.startup import build_policy
 from node.services.tasks.roots import inspect_plugin
-from node.services.upstream.startup import build_policy
 from node.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.transport.gate import ZapHandler
 from node.transport.plane import ZmqPlane

@@ -16,7 +16,7 @@ call or of an answer needs a default. A call to the node itself is neither copie
 or its answer. `node.runtime.calls` carries calls between nodes.
 
 Declare a call beside its handler. Services do not import each other, so the calls from one service to another stand at
-the end of this module. The calls of plugins are in `node.execution.plugin_calls`.
+the end of this module. The calls of plugins are in `node.execution.host.plugin_calls`.
 """
 
 import inspect

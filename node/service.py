@@ -26,9 +26,9 @@ from node.core.machine import Core
 from node.core.protocol.jobs import Job, JobReport
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.results import RunCounters
-from node.execution.roots import FolderRoots
-from node.execution.secrets import Secrets
-from node.execution.watchdog import MemoryLimits
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.workers.watchdog import MemoryLimits
 from node.membership.membership import Membership
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc

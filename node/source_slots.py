@@ -14,7 +14,7 @@ from node.calls import Call, handles
 from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
-from node.execution.change_rules import format_owner
+from node.execution.host.change_rules import format_owner
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

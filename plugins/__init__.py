@@ -7,7 +7,12 @@
     encoding/    encodes batches for a sink in another process
     files/       sources and sinks for CSV, JSON, Parquet and text files, in folders, in buckets and at URLs
     http/        a source for REST APIs, and a sink for webhooks
-    sql/         sources and a sink for MySQL, MariaDB, PostgreSQL and SQLite
+    sql/         the source and the sink for SQL databases
+    duckdb/, mysql/, postgresql/, sqlite/
+                 the dialects of `sql`, and change data capture for MySQL and PostgreSQL
+    delta/, iceberg/
+                 sources and sinks for lake tables; `lakes/` has what they share
+    tables/      the rules that all sinks with tables share
     sqlalchemy/  a source and a sink for other SQL databases
     web/         sources for web sites and feeds
     mongodb/, rabbitmq/, redis/
@@ -30,8 +35,6 @@ Several plugins share these:
     boundary   tracks the rows that have the same value as the cursor of an incremental run
     row_security  makes the rows that PostgreSQL would hide an error
     formats    parses dates and numbers that are not in the standard form
-    runs       decides which run replaces which when a sink publishes
-    positions  encodes and compares the positions that sinks store, and buffers batches until a commit
     messages   reads a message of a queue as a record, and fills `{field}` in the key of a message
     net        decides which network addresses plugins may connect to
     tunnel     opens connections through an SSH server

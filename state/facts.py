@@ -149,7 +149,7 @@ def merge_fields(fields: Fields, more: Fields) -> Fields:
 
 
 class BoundNames(Fact, frozen=True, array_like=True):
-    """What runs have learned about the names in their source; see `node.execution.binding`.
+    """What runs have learned about the names in their source; see `node.execution.host.binding`.
 
     columns: the tables and columns that may reach the sinks. A table has an empty list until it is read.
     bound: the names in the task that have matched, by stream.

@@ -40,7 +40,7 @@ SCENARIOS = (
     "tests/page/",
     "tests/docs/test_commands.py",
     "tests/docs/test_tasks.py",
-    "tests/node/execution/test_worker_faults.py",
+    "tests/node/execution/workers/test_worker_faults.py",
     "tests/sim/test_drain.py",
     "tests/sim/test_regions",
     "tests/sim/test_simulation.py",

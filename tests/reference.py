@@ -21,11 +21,14 @@ from node.cli.app import build_app
 from node.cli.node_flags import build_parser
 from node.config.config import read_example_config
 from node.services import SERVICES
+from plugins.duckdb import types as duckdb_types
 from plugins.mongodb import types as mongodb_types
+from plugins.mysql import types as mysql_types
 from plugins.option_decoding import build_schema
+from plugins.postgresql import types as postgresql_types
 from plugins.reference import OptionDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
-from plugins.sql import duckdb_types, mysql_types, postgresql_types, sqlite_types
+from plugins.sqlite import types as sqlite_types
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted((ROOT / "docs").rglob("*.md"))

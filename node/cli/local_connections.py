@@ -97,7 +97,7 @@ def find_connection(name: str, tenant: str = "default", *, asks_mesh: bool = Tru
 def _read_node_connection(name: str, tenant: str) -> "Connection | None":
     """Look in the data directory of a node that would start here, and in those of the user's running nodes."""
     from collect_node.plugin import Retryable
-    from node.execution.secrets import Secrets
+    from node.execution.host.secrets import Secrets
     from node.security.data_keys import load_secrets_cipher
 
     for folder in (None, *(link.resolve().parent for link in sorted(get_token_folder().glob("*.token")))):
@@ -130,7 +130,7 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
     Unknown names are left out, so that the check of the task reports them. `tenant`: the one in which the task will
     run, if that is not its own.
     """
-    from node.execution.secrets import build_connection_variable
+    from node.execution.host.secrets import build_connection_variable
 
     sink, sinks = task.get("sink"), task.get("sinks")
     tables = [task.get("source"), *(sink if isinstance(sink, list) else [sink])]

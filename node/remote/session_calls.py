@@ -1,4 +1,4 @@
-"""The calls of a session; see `node.services.sessions`."""
+"""The calls of a session; see `node.services.sink_sessions`."""
 
 import msgspec
 

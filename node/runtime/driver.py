@@ -40,7 +40,7 @@ MAX_RESEND_MESSAGE_BYTES = 1 << 20
 
 
 class JobRunner(Protocol):
-    """Runs jobs (`node.execution.runner`), and reports to `CoreDriver.handle_report`."""
+    """Runs jobs (`node.execution.workers.runner`), and reports to `CoreDriver.handle_report`."""
 
     def submit_jobs(self, jobs: Iterable[Job]) -> None: ...
     def stop_job(self, key: JobKey, *, drain: bool) -> None: ...

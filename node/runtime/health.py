@@ -28,9 +28,9 @@ from node.config.config import Config
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
-from node.execution.programs import list_programs
-from node.execution.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
-from node.execution.secrets import Secrets
+from node.execution.host.programs import list_programs
+from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
+from node.execution.host.secrets import Secrets
 from node.files import FORMAT, DataDirectory
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver

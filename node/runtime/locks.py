@@ -10,7 +10,7 @@ from node.clock import read_boottime, read_wall_ms
 from node.core.machine import Core
 from node.core.protocol.leases import LOCK_PREFIX, LeaseToken
 from node.core.quorum.request import LeaseResult
-from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
+from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused, build_refusal
 from node.runtime.driver import CoreDriver
 from node.spec.tenant_grants import qualify_tenant

@@ -11,20 +11,20 @@ from node.services.connectors import ConnectorService
 from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
 from node.services.events import EventService
+from node.services.external_stores.service import MirrorService
 from node.services.locks import LockService
 from node.services.metrics import MetricsService
-from node.services.mirrors.service import MirrorService
 from node.services.page.service import PageService
 from node.services.resources.service import ResourceService
 from node.services.retention.service import RetentionService
 from node.services.secrets.service import SecretService
-from node.services.sessions import SessionService
 from node.services.settings.service import SettingService
+from node.services.sink_sessions import SessionService
+from node.services.site_uplink.service import UpstreamService
 from node.services.sites.service import SiteService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
-from node.services.upstream.service import UpstreamService
 from node.services.verify.verifier import VerifyService
 from node.services.warming import WarmingService
 

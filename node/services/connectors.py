@@ -27,8 +27,8 @@ from node.clock import read_boottime
 from node.config.setting import Setting
 from node.config.values import PROGRAM
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
-from node.execution.installer import INSTALL_TIMEOUT, Installer, InstallError
-from node.execution.programs import (
+from node.execution.host.installer import INSTALL_TIMEOUT, Installer, InstallError
+from node.execution.host.programs import (
     PIN_SCHEMA,
     REQUIREMENT_SCHEMA,
     check_pinned_release,

@@ -42,9 +42,9 @@ from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, Run, Shard, State, StateStore, Transfer
 from plugins.clickhouse.tables import StagedWrite, TablePreparer, count_lasting_rows, describe_loss, find_storage
 from plugins.option_kinds import LOGIN
-from plugins.positions import is_same_position
-from plugins.runs import Publication, decide_publication, rank_run
-from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
+from plugins.tables.options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
+from plugins.tables.positions import is_same_position
+from plugins.tables.runs import Publication, decide_publication, rank_run
 
 PLACEHOLDER = "{stream}"
 _REPAIR_ATTEMPTS = 5

@@ -37,7 +37,7 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
-from plugins.site_tables import name_sites_owner
+from plugins.tables.sites import name_sites_owner
 
 
 @dataclasses.dataclass

@@ -22,7 +22,7 @@ from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes.merging import TableEdit, choose_schema
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, OnDelete, Snapshot, TableCommit
-from plugins.runs import Publication, decide_publication, rank_run
+from plugins.tables.runs import Publication, decide_publication, rank_run
 
 MAX_COMMIT_ATTEMPTS = MAX_SITE_ATTEMPTS = 10
 SITES_FILE = f"{STATE_FOLDER}/sites"

@@ -40,9 +40,9 @@ from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
 from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
-from plugins.positions import is_same_position
-from plugins.runs import rank_run
-from plugins.site_tables import name_sites_owner
+from plugins.tables.positions import is_same_position
+from plugins.tables.runs import rank_run
+from plugins.tables.sites import name_sites_owner
 
 if TYPE_CHECKING:
     from plugins.lakes.publishing import TablePublisher

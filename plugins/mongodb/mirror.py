@@ -27,7 +27,7 @@ from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, o
 from plugins.mongodb.staging import RUNS, match_run
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import has_other_writer
-from plugins.runs import rank_run
+from plugins.tables.runs import rank_run
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
 STREAM_PLACEHOLDER, DELETED_AT, KEY_INDEX = "{stream}", "_deleted_at", "collect_key"

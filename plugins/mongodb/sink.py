@@ -61,7 +61,7 @@ from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, pub
 from plugins.mongodb.types import NATIVE, OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.option_kinds import LOGIN
-from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
+from plugins.tables.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession

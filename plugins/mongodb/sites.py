@@ -14,7 +14,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import SITE
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.site_tables import name_main_task, name_sites_owner
+from plugins.tables.sites import name_main_task, name_sites_owner
 
 TASKS = f"{INTERNAL_PREFIX}tasks"
 SOURCE_ID = "_source_id"

@@ -26,7 +26,7 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
 from plugins.mongodb.sites import find_replaced
-from plugins.runs import Publication, decide_publication, rank_run
+from plugins.tables.runs import Publication, decide_publication, rank_run
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"

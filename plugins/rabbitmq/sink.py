@@ -13,8 +13,8 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from plugins.messages import fill_key_template
 from plugins.option_kinds import LOGIN
-from plugins.positions import encode_position
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
+from plugins.tables.positions import encode_position
 
 MAX_UNCONFIRMED = 500
 """Messages that wait for a confirmation together."""

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Record, Retryable
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 
@@ -37,6 +37,8 @@ _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["
 Row = Sequence[Any]
 TableName = tuple[str | None, str]
 """The schema, if it is not that of the connection, and the name."""
+Connect = Callable[[], Awaitable["Database"]]
+"""Opens another connection to the same database."""
 ChangeCounter = Callable[[str, str, int], None]
 """See `PluginContext.count_changed_values`."""
 
@@ -85,7 +87,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SortKey(msgspec.Struct, frozen=True, kw_only=True):
-    """How rows are sorted and compared by one column. See `plugins.sql.keyset`."""
+    """How rows are sorted and compared by one column. See `plugins.sql.reading.keyset`."""
 
     expression: str
     """The SQL to sort by and to compare."""
@@ -413,7 +415,7 @@ class Database(abc.ABC):
         """Begin a read-only transaction that sees one state of the database. Only `close` ends it."""
         raise NotImplementedError
 
-    async def export_snapshot(self, context: PluginContext, snapshot_id: str, exported: str) -> None:
+    async def export_snapshot(self, snapshot_id: str, *, exported: str, connect: Connect) -> None:
         """Offer the snapshot of `begin_snapshot` to other connections, if `exports_snapshots`. Raises SnapshotLost.
 
         `exported` names the export of another holder, which this transaction adopts first; "" if there is none.

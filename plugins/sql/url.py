@@ -95,7 +95,7 @@ def load_dialects() -> tuple[Dialect, ...]:
     """Load the installed dialects. Our own come first, so no other package can take over their schemes."""
     points = importlib.metadata.entry_points(group=ENTRY_POINTS)
     dialects = []
-    for point in sorted(points, key=lambda point: (not point.module.startswith("plugins.sql."), point.name)):
+    for point in sorted(points, key=lambda point: (not point.module.startswith("plugins."), point.name)):
         try:
             if not isinstance(dialect := point.load(), Dialect):
                 raise TypeError(f"{point.value} is not a Dialect")

@@ -20,9 +20,9 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage
-from plugins.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
-from plugins.table_options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
+from plugins.tables.options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
+from plugins.tables.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 
 if TYPE_CHECKING:
     import sqlalchemy as sa

@@ -20,11 +20,11 @@ from collect_node.plugin import Field, Permanent, PluginContext, Record, Retryab
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import BATCH_BYTES
 from collect_node.plugin.values import build_converter
-from plugins.site_tables import build_collation_error, build_missing_column_error, name_main_task, name_sites_owner
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, TableState, TargetState, TargetStore
+from plugins.tables.sites import build_collation_error, build_missing_column_error, name_main_task, name_sites_owner
 
 _MAX_PARAMETERS = 200
 """Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""

@@ -36,13 +36,13 @@ from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
-from plugins.positions import is_same_position
-from plugins.runs import Publication, decide_publication, rank_run
-from plugins.site_tables import SITE_TYPES, build_lost_rows_error
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
 from plugins.sqlalchemy.state import Chunk, Staged, StoredRun, StoredShard, TargetState, TargetStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_fields
+from plugins.tables.positions import is_same_position
+from plugins.tables.runs import Publication, decide_publication, rank_run
+from plugins.tables.sites import SITE_TYPES, build_lost_rows_error
 
 
 class _Write(NamedTuple):

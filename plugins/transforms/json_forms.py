@@ -23,7 +23,7 @@ from typing import Any
 from collect_node.plugin import Field, Type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
 from collect_node.plugin.values import convert_value, is_special_number, to_json_value
-from plugins.sql import mysql_types
+from plugins.mysql import types as mysql_types
 from plugins.sql.values import shorten_float32
 
 _PLAIN_CLASSES = {str, int, bool, type(None)}

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import Range
 from node.app import NodeApp
-from node.cli.bench import build_task_line
+from node.cli.cluster.bench import build_task_line
 from node.core.scheduling.state import KEEP_RUNS
-from node.execution import loop
+from node.execution.host import loop
 from node.runtime.driver import CoreDriver
 from sharding.slots import SLOTS, digest_to_slot, hash_submit_group
 from state import snapshot

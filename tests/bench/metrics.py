@@ -29,11 +29,11 @@ TIMED = """
 import sys
 from time import thread_time
 from node.core.scheduling.results import RunCounters
-from node.execution.plugin_context import PluginCounters
+from node.execution.host.plugin_context import PluginCounters
 from node.services.throughput import ThroughputService
 
 spent = {"seconds": 0.0}
-if "node.execution.worker" not in sys.orig_argv:
+if "node.execution.workers.worker" not in sys.orig_argv:
     PluginCounters.copy_counts = lambda _: {"timer": spent}
 
 def timed(function):

@@ -22,7 +22,7 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from examples.nodes import FACTS, join_token
-from node.cli.bench import build_task_line, count_ended_tasks
+from node.cli.cluster.bench import build_task_line, count_ended_tasks
 from node.runtime.health import GIVES_UP_SLOTS_MESSAGE
 from sharding.slots import SLOTS
 

@@ -25,7 +25,7 @@ import psutil
 import uvloop
 
 from collect_node.client.client import Client
-from node.cli.bench import count_ended_tasks
+from node.cli.cluster.bench import count_ended_tasks
 from tests.bench import rates
 from tests.scenarios.mesh import Mesh
 from tests.servers import run_postgresql

@@ -17,9 +17,9 @@ from aiohttp import web
 from redis import Redis
 
 from collect_node import AsyncClient
-from node.services.mirrors.rows import RUNS
+from node.services.external_stores.rows import RUNS
 from tests import servers
-from tests.node.services.mirrors.test_stores import (
+from tests.node.services.external_stores.test_stores import (
     SMALL_TASK,
     MongoDatabase,
     poll_in_thread,

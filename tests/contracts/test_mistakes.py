@@ -12,9 +12,9 @@ from collect_node import AsyncClient
 from collect_node.plugin import AppendSink, Batch, Permanent, Record, RecordSource, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.testing import check_source
-from node.cli.plugins import _build_plugin_row
-from node.execution.job import classify_error
-from node.execution.transforms import check_batch_type
+from node.cli.connections.plugins import _build_plugin_row
+from node.execution.jobs.job import classify_error
+from node.execution.pipeline.transforms import check_batch_type
 from plugins.bench import BenchSource
 from plugins.registry import Registry
 

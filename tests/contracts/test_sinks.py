@@ -8,7 +8,7 @@ from plugins.bench import DiscardSink
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sample_data import (
     make_folder_target,
     read_published_csv,

@@ -22,7 +22,7 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource
 from plugins.http.source import HttpSource
-from plugins.sql.source import SqlSource
+from plugins.sql.reading.source import SqlSource
 from tests.plugins.http_server import serve_api
 from tests.plugins.sample_data import make_request
 

@@ -4,9 +4,9 @@ import pytest
 
 from collect_node.plugin import Range, Record, Since
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source
-from plugins.sql import shards
-from plugins.sql.sink import SqlSink
-from plugins.sql.source import SqlSource
+from plugins.sql.reading import shards
+from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base
 from tests.plugins.sample_data import make_request
 

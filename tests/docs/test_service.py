@@ -17,7 +17,7 @@ from collect_node import AsyncClient, ProblemError
 from node import service
 from node.api.request import PageSize
 from node.api.route import get
-from node.execution.shared_rate import TenantResources
+from node.execution.host.shared_rate import TenantResources
 from node.problems import build_refusal
 from node.services import SERVICES
 from tests.docs.blocks import read_blocks

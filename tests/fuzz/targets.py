@@ -33,7 +33,7 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.http.source import HttpSource
 from plugins.option_decoding import OptionErrors, decode_options
-from plugins.sql.source import SqlSource
+from plugins.sql.reading.source import SqlSource
 from state import envelope
 from state import facts as model
 from state.document import Document, MalformedUpdate, parse_update

@@ -13,7 +13,7 @@ from redis import Redis
 from collect_node import AsyncClient
 from node.app import NodeApp
 from node.config.stores import StoreConfig
-from node.execution.plugin_calls import MAX_CACHE_BYTES, TenantCache
+from node.execution.host.plugin_calls import MAX_CACHE_BYTES, TenantCache
 from node.services.cache.entry import CacheKey
 from node.services.cache.memory import OVERHEAD, MemoryLevel
 from node.services.cache.mesh import DiskCache

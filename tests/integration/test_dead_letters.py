@@ -10,8 +10,8 @@ from msgspec import structs
 
 from collect_node import AsyncClient
 from collect_node.plugin import Retryable
-from node.execution.plugins import Cadence
-from node.execution.progress import ShardProgress
+from node.execution.host.plugins import Cadence
+from node.execution.pipeline.progress import ShardProgress
 from node.problems import Refused, build_refusal
 from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
@@ -46,7 +46,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry.add("sink", "memory", MemorySink)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Registry, "from_entry_points", lambda: registry)
-        patch.setattr("node.execution.runner.Cadence", lambda: Cadence(commit_seconds=600))
+        patch.setattr("node.execution.workers.runner.Cadence", lambda: Cadence(commit_seconds=600))
         new_node = RunningNode(tmp_path_factory.mktemp("node"))
     with closing(new_node):
         new_node.run(wait_until_ready(new_node.app))

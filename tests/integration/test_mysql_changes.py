@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient, ProblemError, RunFailed
-from node.execution.trial import Sample
+from node.execution.jobs.trial import Sample
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.ports import reserve_ports
 from tests.scenarios.mesh import Mesh, fetch_task, wait_until

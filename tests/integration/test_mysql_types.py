@@ -16,8 +16,8 @@ import pytest
 
 from collect_node import AsyncClient, RunFailed
 from tests.plugins.databases import ScratchDatabase, Session, connect_session
-from tests.plugins.sql import binlog_data
-from tests.plugins.sql.binlog_data import SEED, Generator
+from tests.plugins.mysql import binlog_data
+from tests.plugins.mysql.binlog_data import SEED, Generator
 from tests.scenarios.mesh import Mesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

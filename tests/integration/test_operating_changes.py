@@ -10,9 +10,9 @@ import pytest
 
 from collect_node import ProblemError, RunFailed
 from collect_node.schema.tasks import Task
-from node.cli.move import _transfer_task
 from node.cli.session import Endpoint
-from node.cli.show import format_task
+from node.cli.tasks.move import _transfer_task
+from node.cli.tasks.show import format_task
 from tests.integration.test_postgresql_changes import Replication, start_replication
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.test_settings import change_settings

@@ -15,7 +15,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import TERMINAL, Run, Task
 from node.cli import app
-from node.services.tasks import upstream
+from node.services.tasks import dependencies
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
@@ -33,8 +33,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     root = tmp_path_factory.mktemp("orchestration")
     (root / "node.toml").write_text(PROGRAMS)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(upstream, "POLL_INTERVAL", 0.05)
-        patch.setattr(upstream, "MAX_READS_PER_SECOND", 1000)
+        patch.setattr(dependencies, "POLL_INTERVAL", 0.05)
+        patch.setattr(dependencies, "MAX_READS_PER_SECOND", 1000)
         with contextlib.closing(RunningNode(root, file=root / "node.toml")) as running:
             running.run(wait_until_ready(running.app))
             yield running

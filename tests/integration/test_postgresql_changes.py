@@ -16,7 +16,7 @@ import asyncpg
 import pytest
 
 from collect_node import AsyncClient, ProblemError, RunFailed
-from node.execution.trial import Sample
+from node.execution.jobs.trial import Sample
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
 from tests.scenarios.test_replication import Server

@@ -20,7 +20,7 @@ from collect_node.plugin.testing import make_context
 from collect_node.schema.tasks import Task
 from plugins.snapshots import SnapshotLost
 from plugins.sql.connection import connect_database
-from plugins.sql.source import SqlSourceOptions
+from plugins.sql.reading.source import SqlSourceOptions
 from tests.plugins.databases import ScratchDatabase, Session, connect_session
 from tests.scenarios.mesh import Mesh, Node, fetch_task, list_executors, set_rate, wait_for_end, wait_until
 from tests.servers import run_mongodb
@@ -331,7 +331,7 @@ async def test_postgresql_notices_what_a_snapshot_does_not_cover(postgresql: str
     holder, reader = await connect_database(context), await connect_database(context)
     try:
         await holder.begin_snapshot()
-        await holder.export_snapshot(context, "id", "")
+        await holder.export_snapshot("id", exported="", connect=lambda: connect_database(context, pooled=False))
         base.run(*change.split(";"))
         snapshot = await reader.join_snapshot("id", "v")
         with pytest.raises(SnapshotLost, match="truncated") if is_lost else contextlib.nullcontext():

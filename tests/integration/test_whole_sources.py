@@ -17,9 +17,9 @@ from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node.plugin import Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import make_context
-from node.services.upstream.reports import list_rewinds
-from plugins.sql.sink import SqlSink
-from plugins.sql.source import SqlSource
+from node.services.site_uplink.reports import list_rewinds
+from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase

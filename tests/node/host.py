@@ -16,9 +16,9 @@ from gossip.identity import NodeId
 from node.api.app import create_app
 from node.api.server import HttpServer
 from node.config.config import load_config
-from node.execution.roots import FolderRoots
-from node.execution.secrets import Secrets
-from node.execution.watchdog import MemoryLimits
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.workers.watchdog import MemoryLimits
 from node.files import DataDirectory
 from node.membership.membership import Membership
 from node.runtime.compaction import CompactionPolicy, Compactor

@@ -22,7 +22,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sample_data import read_published_jsonl, read_sqlite_table
 
 

@@ -14,14 +14,14 @@ from redis import Redis
 
 from collect_node.plugin import Batch, Checkpoint, Erasure, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import make_context
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.store import FolderStore
 from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.buckets import Place, remote
 from tests.plugins.databases import ScratchDatabase, base
 

@@ -16,7 +16,7 @@ from plugins.messages import decode_message
 from plugins.mongodb.sink import MongoSink
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.redis.sink import RedisSink
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base
 from tests.plugins.queues import ScratchQueue
 

@@ -14,8 +14,8 @@ from pymongo import MongoClient
 from collect_node.plugin import Permanent
 from plugins import boundary
 from plugins.mongodb.source import MongoSource
-from plugins.sql import scan
-from plugins.sql.source import SqlSource
+from plugins.sql.reading import scan
+from plugins.sql.reading.source import SqlSource
 from tests.plugins.copies import CopyRunner
 from tests.plugins.databases import open_session
 

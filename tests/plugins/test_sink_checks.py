@@ -8,9 +8,9 @@ import pytest
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.files.test_file_sinks import make_sink as file_sink
-from tests.plugins.sql.test_sqlite_sink import make_sink as sqlite_sink
+from tests.plugins.sqlite.test_sink import make_sink as sqlite_sink
 
 GOOD = {"id": 1}
 

@@ -16,7 +16,7 @@ from collect_node.plugin import Batch, Checkpoint, Permanent, Retryable, RunSumm
 from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
-from plugins.sql.sink import SqlSink
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sample_data import read_published_jsonl, read_sqlite_table
 
 RUN = "2026-01-01T00:00:00Z"

@@ -30,7 +30,7 @@ from node.services.sites.sealed_errors import PLACEHOLDER
 from plugins.encoding.batches import encode_batch
 from tests.node.services.sites.caller import SiteCaller, join_site
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.test_encoding import pack_table
+from tests.plugins.encoding.test_encoding import pack_table
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 

@@ -18,8 +18,8 @@ from aiohttp import web
 
 from tests.plugins.databases import ScratchDatabase, connect_session, postgres
 from tests.plugins.http_server import serve_api
-from tests.plugins.sql.test_group_commit import TABLE, TRIGGERS
 from tests.plugins.sql.test_pool import kill_sessions
+from tests.plugins.sql.writing.test_group_commit import TABLE, TRIGGERS
 from tests.scenarios.mesh import Mesh, Node, fetch_cluster, fetch_shards, submit_task, wait_for_end, wait_until
 
 __all__ = ["postgres"]

@@ -21,7 +21,7 @@ from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
-from node.execution import job as failures
+from node.execution.jobs import job as failures
 from node.services.tasks.listing import SlotSearch
 from sharding import ownership
 from sharding.ownership import Ownership, Token

@@ -10,8 +10,8 @@ import msgspec
 
 from collect_node.plugin import Retryable
 from node.core.task_view import TaskReader
-from node.execution.job import classify_error
-from node.execution.secrets import VARIABLE_PREFIX, Secrets
+from node.execution.host.secrets import VARIABLE_PREFIX, Secrets
+from node.execution.jobs.job import classify_error
 from sharding.ids import parse_task_id
 from state.storage.archive import decompress_facts
 from tests.sim.disk import DiskContent

@@ -36,9 +36,9 @@ from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
-from node.execution.empty_input import EMPTY_INPUT, explain_empty_result
-from node.execution.inspection import InspectedSink, InspectedStream
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
+from node.execution.jobs.inspection import InspectedSink, InspectedStream
+from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
 from node.files import CannotStart
 from node.problems import Refused
 from node.services.tasks.control import explain_acceptance

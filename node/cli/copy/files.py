@@ -210,7 +210,7 @@ def _lock_database(path: Path) -> Iterator[Any]:
     with path.open("rb") as file:
         is_duckdb = file.read(12).endswith(b"DUCK")
     if is_duckdb:
-        from plugins.sql.duckdb_file import lock_file
+        from plugins.duckdb.file import lock_file
 
         with lock_file(path) as db:
             yield db

@@ -23,8 +23,8 @@ from node.cli.local_connections import export_connections
 from node.cli.session import load_node_config
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.core.scheduling.eligibility import find_secret_names
-from node.execution.programs import check_local_configs, list_programs
-from node.execution.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
+from node.execution.host.programs import check_local_configs, list_programs
+from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
 from node.spec import addresses
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext, split_path

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.report import describe_sink
-from node.execution.inspection import InspectedSink
+from node.execution.jobs.inspection import InspectedSink
 
 RELOAD = "to load all rows again by key and keep the others, use --reload without --full-refresh"
 

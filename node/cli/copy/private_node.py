@@ -21,9 +21,9 @@ from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
-from node.execution.plugin_calls import RaiseAlert
-from node.execution.roots import build_roots
-from node.execution.trial import build_trial_job
+from node.execution.host.plugin_calls import RaiseAlert
+from node.execution.host.roots import build_roots
+from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
 from node.membership.bootstrap import StartDecision
 from node.membership.membership import Membership
@@ -128,7 +128,7 @@ class PrivateNode(NodeApp):
         return self._store.open_task(self._task_id)
 
     async def inspect_task(self, **notes: Any) -> JobReport:
-        """Run `node.execution.inspection` in a worker. The run then finds that worker with its plugins loaded."""
+        """Run `node.execution.jobs.inspection` in a worker. The run then finds that worker with its plugins loaded."""
         job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, "inspect"))
         return await self._runner.run_in_worker(replace(job, notes=notes), INSPECT_TIMEOUT)
 

@@ -15,7 +15,7 @@ from node.cli.failures import sanitize_text
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from node.execution.inspection import InspectedStream
+    from node.execution.jobs.inspection import InspectedStream
 
 MAX_REASONS = 3
 """Reasons for dead letters that the summary names."""

@@ -38,7 +38,7 @@ from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.passwords import describe_password_sources, prompt_password
 from node.cli.session import confirm_losses
 from node.cli.spec_files import read_specs
-from node.execution.spawning import start_spare_worker
+from node.execution.workers.spawning import start_spare_worker
 from node.files import CannotStart
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix

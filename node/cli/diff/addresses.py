@@ -18,17 +18,17 @@ from node.cli.copy.job import CopyJob, prepare_jobs
 from node.cli.copy.messages import translate_message
 from node.cli.failures import UsageError
 from node.cli.session import confirm_losses
-from node.cli.trial import open_job
+from node.cli.tasks.trial import open_job
 from node.core import user_facts
 from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
 from node.core.scheduling.past import hash_request
-from node.execution.diff_job import DiffJob
-from node.execution.job import classify_error
-from node.execution.loop import JobControl
-from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
-from node.execution.plugin_calls import ComparedTask, ReadComparedTask
-from node.execution.plugins import JobPlugins
-from node.execution.trial import build_trial_job
+from node.execution.host.loop import JobControl
+from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.diff_job import DiffJob
+from node.execution.jobs.job import classify_error
+from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
+from node.execution.jobs.trial import build_trial_job
 from node.problems import build_refusal
 from node.services.tasks.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM

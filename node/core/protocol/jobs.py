@@ -49,7 +49,7 @@ class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TaskPast(msgspec.Struct, frozen=True, array_like=True):
-    """What the mesh knows of a task's past. `node.execution.sink_check` compares it with the sinks.
+    """What the mesh knows of a task's past. `node.execution.pipeline.sink_check` compares it with the sinks.
 
     `created_ms`: when the task was submitted. This is its identity, which a restore and a move keep. Further times are
     those of simultaneous submits through other nodes. `request`: a hash of the mesh and the submit's Idempotency-Key.
@@ -248,7 +248,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     record the same position. In a replay the end of a batch is the number of the dead letter, from 1.
 
     `digest`: identifies the dead letter instead of its position, if a retry would split the source into different
-    batches. `types`: what the JSON form of the record does not show; see `node.execution.letter_types`.
+    batches. `types`: what the JSON form of the record does not show; see `node.execution.host.letter_types`.
     `hidden`: see `LetterFact`.
     """
 

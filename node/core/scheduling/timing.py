@@ -6,7 +6,7 @@ ends, a new share reaches each running shard:
 1. `Leasing._send_rates` sends the message `Rates` to the node of the shard.
 2. There, `Executor.update_rates` checks the lease and returns the effect `SetRate`.
 3. The driver calls `Runner.set_job_rate`, which passes the rate on to the worker process of the shard.
-4. `RateLimiter.set_rate` in `node.execution.plugin_context` changes the interval at which the shard may read.
+4. `RateLimiter.set_rate` in `node.execution.host.plugin_context` changes the interval at which the shard may read.
 """
 
 import math

@@ -14,7 +14,7 @@ from node.clock import read_wall_ms
 from node.core.change_view import describe_changes, is_cancelled
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
-from node.execution.change_rules import format_owner
+from node.execution.host.change_rules import format_owner
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -16,7 +16,7 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import CollectError
-from node.execution.secrets import Secrets, mask_secrets
+from node.execution.host.secrets import Secrets, mask_secrets
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from plugins import option_decoding

@@ -6,7 +6,7 @@ from collect_node.schema.alerts import AlertExample
 from node.calls import NoteAssignedAlert, handles
 from node.clock import read_boottime
 from node.error_summary import normalize_error
-from node.execution.plugin_calls import RaiseAlert
+from node.execution.host.plugin_calls import RaiseAlert
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from gossip.identity import NodeId
 from node.calls import Call
-from node.execution.plugin_calls import MAX_CACHE_BYTES
+from node.execution.host.plugin_calls import MAX_CACHE_BYTES
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from node.calls import handles
-from node.execution.plugin_calls import ReadCache, WriteCache
+from node.execution.host.plugin_calls import ReadCache, WriteCache
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cache.entry import CacheKey, CacheLevel

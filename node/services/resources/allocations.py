@@ -16,9 +16,9 @@ from node.api.route import delete, put
 from node.api.signature import From
 from node.calls import Call, handles
 from node.clock import read_boottime
-from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
-from node.execution.plugin_context import Unlimited
-from node.execution.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
+from node.execution.host.plugin_calls import ReadTargetLimits, RequestPermit
+from node.execution.host.plugin_context import Unlimited
+from node.execution.host.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
 from node.problems import Refused, build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.resources.permits import CLIENT_PREFIX, SharedPermits

@@ -3,7 +3,7 @@
 from collect_node.schema.spec import Count, Volume
 from node.config.setting import Setting, drop_named_value, drop_qualified_value
 from node.config.values import MIN_WORKER_MEMORY
-from node.execution.watchdog import MemoryScope, ScopeKind
+from node.execution.workers.watchdog import MemoryScope, ScopeKind
 from node.service import ServiceHost
 
 CONCURRENCY: Setting[int | None] = Setting(

@@ -15,8 +15,8 @@ from collect_node.schema.spec import Count
 from node.calls import handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
-from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
-from node.execution.shared_rate import RENEWAL_INTERVAL
+from node.execution.host.plugin_calls import ReadTargetLimits, RequestPermit
+from node.execution.host.shared_rate import RENEWAL_INTERVAL
 from node.problems import build_refusal
 from node.service import ServiceHost
 from node.services.resources.adaptive_limit import AdaptiveLimit

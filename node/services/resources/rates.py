@@ -16,7 +16,7 @@ from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
-from node.execution.plugin_calls import RequestTurn
+from node.execution.host.plugin_calls import RequestTurn
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Source
 from node.clock import read_boottime
-from node.execution.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
+from node.execution.host.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.resources.allocations import Allocations

@@ -6,7 +6,7 @@ from collect_node.schema.cluster import ResourceUse
 from node.api.context import Caller
 from node.api.route import get
 from node.calls import Call, handles
-from node.execution.plugin_calls import ListResources
+from node.execution.host.plugin_calls import ListResources
 from node.service import ServiceHost
 from node.services.resources.limits import MEMORY, NODE_CONCURRENCY
 from node.services.resources.permits import TARGET_CONCURRENCY, PermitQueue, SharedPermits

@@ -21,7 +21,7 @@ from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
-from node.execution.plugin_context import TaskLocks
+from node.execution.host.plugin_context import TaskLocks
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -28,7 +28,7 @@ from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
-from node.execution.probe import PROBE_TIMEOUT, build_probe_job
+from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
 from node.problems import Refused, build_not_found, build_refusal, build_validation_error
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -24,8 +24,8 @@ from gossip.identity import NodeId
 from node.calls import Call, RecordAuditEntry, handles
 from node.clock import read_boottime, read_wall_ms
 from node.config.setting import TENANTS
-from node.execution.plugin_calls import ReplaceSecret
-from node.execution.secrets import UNSHARED_FOLDER, is_valid_secret_name
+from node.execution.host.plugin_calls import ReplaceSecret
+from node.execution.host.secrets import UNSHARED_FOLDER, is_valid_secret_name
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion

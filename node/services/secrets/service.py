@@ -1,6 +1,6 @@
 """/v1/secrets: stores and deletes secrets on all nodes, and shows which nodes have them.
 
-No answer contains a value. `node.execution.secrets` keeps the
+No answer contains a value. `node.execution.host.secrets` keeps the
 values of one node.
 """
 
@@ -16,7 +16,7 @@ from node.api.context import Caller, record_change
 from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
-from node.execution.secrets import is_valid_secret_name
+from node.execution.host.secrets import is_valid_secret_name
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.security.secret_catalog import SecretCatalog
 from node.service import Service, ServiceHost

@@ -19,7 +19,7 @@ from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
-from node.execution.plugin_calls import ReadPluginSetting
+from node.execution.host.plugin_calls import ReadPluginSetting
 from node.problems import build_validation_error
 from node.security.revisions import UNSET, Revision, find_revision_conflicts
 from node.service import Metric, Service, ServiceHost

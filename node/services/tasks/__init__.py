@@ -12,7 +12,7 @@ timeline.py      lists what has happened to a task
 control.py       changes tasks
 diffs.py         starts a comparison of source and sink, and reads its result
 companions.py    keeps the hidden tasks that run these comparisons
-upstream.py      reads the tasks that `after` names, and refuses cycles
+dependencies.py  reads the tasks that `after` names, and refuses cycles
 export.py        streams the published rows
 transfer.py      exports and imports tasks with their runs, for a move or a restore
 dead_letters.py  stores the dead letters of a shard

@@ -51,7 +51,7 @@ from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.execution.change_rules import choose_change_modes
+from node.execution.host.change_rules import choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.companions import update_companions

@@ -7,7 +7,7 @@ from node.clock import read_wall_ms
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dead_letters import build_letter_facts, chunk_letters
 from node.core.task_view import TaskReader
-from node.execution.plugin_calls import StoreDeadLetters
+from node.execution.host.plugin_calls import StoreDeadLetters
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost

@@ -25,7 +25,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
-from node.execution.plugin_calls import ComparedTask, ReadComparedTask
+from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.problems import Refused, build_not_found, build_refusal, require_confirmation
 from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas

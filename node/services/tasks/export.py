@@ -16,9 +16,9 @@ from node.api.response import BYTES, respond_stream
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, handles
-from node.execution.change_rules import locate_change_sink
-from node.execution.roots import FolderRoots
-from node.execution.sandbox import build_tenant_roots
+from node.execution.host.change_rules import locate_change_sink
+from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import build_tenant_roots
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.read import ReadPlacement, TaskPlacement

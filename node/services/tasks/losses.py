@@ -18,8 +18,8 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import StreamDetail
 from collect_node.site_status import list_backlog_losses
 from node.core.task_view import TaskReader
-from node.execution.change_rules import choose_change_modes
-from node.execution.sink_check import is_replaced_on_accept, reports_other_writer
+from node.execution.host.change_rules import choose_change_modes
+from node.execution.pipeline.sink_check import is_replaced_on_accept, reports_other_writer
 from node.services.tasks.streams import describe_streams
 from node.spec import streams
 from node.spec.effective import decode_spec

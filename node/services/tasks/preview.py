@@ -19,7 +19,7 @@ from node.calls import Call, handles
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
-from node.execution.trial import STREAM_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
+from node.execution.jobs.trial import STREAM_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -43,7 +43,7 @@ from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.error_summary import describe_dead_letters, summarize_errors
-from node.execution.plugin_calls import CheckRunReading
+from node.execution.host.plugin_calls import CheckRunReading
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage

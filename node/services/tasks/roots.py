@@ -7,7 +7,7 @@ from collect_node.plugin import Effect, Plugin, Sink
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.machine import Core
 from node.core.scheduling.sides import PluginUse
-from node.execution.roots import split_root
+from node.execution.host.roots import split_root
 from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec

@@ -16,7 +16,7 @@ from node.calls import handles
 from node.core.change_view import find_change_position
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
-from node.execution.change_rules import choose_change_modes
+from node.execution.host.change_rules import choose_change_modes
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore

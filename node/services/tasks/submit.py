@@ -25,13 +25,13 @@ from node.problems import Refused, build_refusal, build_validation_error, requir
 from node.runtime.quotas import build_quota_error
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
+from node.services.tasks.dependencies import UpstreamReader
 from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions
 from node.services.tasks.losses import TaskLosses
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
-from node.services.tasks.upstream import UpstreamReader
 from node.spec.check import CheckedSpec, SpecCache, SpecChecker
 from node.spec.connections import extract_identity
 from node.spec.effective import cache_checked_spec, decode_spec, to_legacy_form

@@ -7,7 +7,7 @@
 - `findings`: compares the replicas of each slot, and puts all differences into words. Replicas with equal heads and
   different content are reported, and never overwritten.
 - `verifier`: asks all nodes, and reports line by line. It also has each steward compare its tasks with the mirrors of
-  `node.services.mirrors`.
+  `node.services.external_stores`.
 
 Each request covers a small piece, so a busy node can keep working. If a slot changes during its check, it is
 checked again. The report names everything that could not be checked, such as a node that does not answer.

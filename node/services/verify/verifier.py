@@ -16,7 +16,7 @@ from node.api.route import post
 from node.calls import Call, R, VerifyMirror
 from node.config.stores import MIRRORS
 from node.core.machine import Core
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.runtime.driver import CoreDriver

@@ -21,7 +21,7 @@ import msgspec
 from collect_node.plugin import Permanent, Position
 from collect_node.plugin.data import Token
 from plugins.files.stores.store import FileStore
-from plugins.positions import encode_position
+from plugins.tables.positions import encode_position
 
 OWNER_FILE = ".collect-owner"
 COMMITS_FOLDER = "_commits"

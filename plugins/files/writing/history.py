@@ -48,7 +48,7 @@ from collect_node.plugin.copies import CopyContext, StoredCopy
 from collect_node.plugin.data import SinkContent
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
-from plugins.positions import is_same_position
+from plugins.tables.positions import is_same_position
 
 JOURNAL_TABLE = "_collect_changes"
 """Stands for `{stream}` in the path of the journal. No source follows a table with this name."""

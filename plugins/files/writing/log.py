@@ -35,7 +35,7 @@ from plugins.files.writing.commits import (
     read_marker,
     read_opened_run,
 )
-from plugins.runs import PublishedResult, RunRank, rank_run, select_published_runs
+from plugins.tables.runs import PublishedResult, RunRank, rank_run, select_published_runs
 
 LOG_FOLDER = f"{COMMITS_FOLDER}/@log"
 PAGES_FOLDER = "_manifests"

@@ -26,7 +26,7 @@ from plugins.files.writing.folder import OutputFolder
 from plugins.files.writing.log import PageLost, PublishedRun, PublishLog, ShardEnd, is_forgotten_run
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
-from plugins.runs import rank_run
+from plugins.tables.runs import rank_run
 
 
 def build_lost_files_error(path: str, what: str) -> Retryable:

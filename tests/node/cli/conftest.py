@@ -11,7 +11,7 @@ __all__ = ["node"]
 
 PAUSES = (
     "collect_node.client.runs.POLL_INTERVAL",
-    "node.cli.drain.POLL_INTERVAL",
+    "node.cli.cluster.drain.POLL_INTERVAL",
     "collect_node.client.connection.RETRY_DELAY",
     "node.services.verify.verifier.RECHECK_DELAY",
 )

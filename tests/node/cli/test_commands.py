@@ -18,9 +18,9 @@ from collect_node import AsyncClient
 from collect_node.schema.cluster import DrainProgress
 from collect_node.schema.tasks import Task
 from node.cli.app import build_app, run_command
+from node.cli.cluster.drain import compute_drain_progress, format_remaining_work
 from node.cli.commands import COMMANDS
-from node.cli.drain import compute_drain_progress, format_remaining_work
-from node.cli.watch import TaskLines
+from node.cli.tasks.watch import TaskLines
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.transport.kit import wait_until
 
@@ -235,7 +235,7 @@ def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -
 
 
 def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.cli.submit.MAX_BULK_LINES", 2)  # the first request ends with the empty line
+    monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)  # the first request ends with the empty line
     first, two = (json.dumps(make_spec(name)) for name in ("bulk-1", "bulk-2"))
     bulk = write_file("bulk.ndjson", f'{first}\n\n{{"source": 7}}\n{two}\n')
     out, err = run_cli(capsys, "submit", "--bulk", bulk, code=3)
@@ -425,7 +425,7 @@ def test_watch_follows_several_tasks_to_their_end(
             if (tasks[0].state, tasks[0].revision) == ("running", 0):
                 mesh.run(hurry())
 
-    monkeypatch.setattr("node.cli.watch.TaskLines", Hurrying)
+    monkeypatch.setattr("node.cli.tasks.watch.TaskLines", Hurrying)
     run_cli(capsys, "submit", write_task("slow", **SLOW))
     out, _ = run_cli(capsys, "watch", "slow", "dead", code=3)
     states = [line.split()[1] for line in out.splitlines() if line.startswith("slow ")]

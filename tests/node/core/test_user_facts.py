@@ -4,7 +4,7 @@ import pytest
 
 from node.core.user_facts import derive_run_id
 from node.spec.schedule import format_run_instant
-from plugins.runs import rank_run
+from plugins.tables.runs import rank_run
 from state.facts import FIRST_RUN
 
 NOW_MS = 1_700_000_000_500

@@ -10,12 +10,12 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
-from node.execution.job import JobRun
-from node.execution.loop import TimeSlice
-from node.execution.plugin_context import PluginCounters
-from node.execution.plugins import Cadence, JobPlugins, PluginHost
-from node.execution.roots import FolderRoots
-from node.execution.secrets import Secrets
+from node.execution.host.loop import TimeSlice
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.jobs.job import JobRun
 from tests.node.execution.samples import STORES, CountSource, MemoryStore, registry
 
 _store_numbers = itertools.count()

@@ -11,10 +11,10 @@ from gossip.identity import NodeId
 from node.calls import Ask, find_handlers
 from node.clock import read_boottime
 from node.core.protocol.jobs import JobReport
-from node.execution.plugin_context import TaskLocks
-from node.execution.roots import FolderRoots
-from node.execution.runner import Runner
-from node.execution.secrets import Secrets
+from node.execution.host.plugin_context import TaskLocks
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.workers.runner import Runner
 from node.problems import Refused
 from node.runtime.locks import Locks
 from plugins.net import NetworkRules
@@ -86,7 +86,7 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
         clock.return_value += seconds
 
     monkeypatch.setattr(
-        "node.execution.plugin_context.asyncio",
+        "node.execution.host.plugin_context.asyncio",
         Mock(wraps=asyncio, sleep=sleep, CancelledError=asyncio.CancelledError),
     )
     async with open_lone_locks(tmp_path) as locks:

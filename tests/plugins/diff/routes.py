@@ -33,8 +33,8 @@ from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
-from plugins.sql.sink import SqlSink
-from plugins.sql.source import SqlSource
+from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.sink import SqlSink
 
 PLUGINS: dict[str, tuple[type[Source[Any]], type[Sink[Any]]]] = {
     "sql": (SqlSource, SqlSink),

@@ -12,8 +12,8 @@ import pytest
 from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import make_context
 from plugins.option_decoding import OptionErrors, decode_options
-from plugins.sql.sink import SqlSink
 from plugins.sql.url import ConnectionSettings, parse_database_url
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
 
@@ -55,7 +55,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
         "plugins.sql.server.TIMEOUT_GRACE", 3 * DEADLINE - FOR_EVER
     )  # shortens only the client's deadline
     for dialect in ("postgresql", "mysql"):
-        monkeypatch.setattr(f"plugins.sql.{dialect}.CLEANUP_TIMEOUT", DEADLINE)
+        monkeypatch.setattr(f"plugins.{dialect}.dialect.CLEANUP_TIMEOUT", DEADLINE)
     limits = range(0, working.messages, working.messages // MAX_CONNECTIONS + 1)
     async with contextlib.AsyncExitStack() as relays:
         hosts = [await relays.enter_async_context(Relay(parse_database_url(base.url).port, n).listen()) for n in limits]
@@ -88,7 +88,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
 ) -> None:
     """The host freezes at each step of a commit. The frozen attempt can then still be cancelled."""
     for dialect in ("postgresql", "mysql"):
-        monkeypatch.setattr(f"plugins.sql.{dialect}.CLEANUP_TIMEOUT", DEADLINE)
+        monkeypatch.setattr(f"plugins.{dialect}.dialect.CLEANUP_TIMEOUT", DEADLINE)
     base = ScratchDatabase(request.getfixturevalue("postgresql" if server == "pgbouncer" else server))
     port, waits = parse_database_url(request.getfixturevalue(server)).port, []
 
@@ -111,7 +111,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
             await prepared.wait()
             monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1)
             for dialect in ("postgresql", "mysql"):
-                monkeypatch.setattr(f"plugins.sql.{dialect}.STALL_TIMEOUT", 2)
+                monkeypatch.setattr(f"plugins.{dialect}.dialect.STALL_TIMEOUT", 2)
             relay.limit = 2 * relay.messages - before - step  # that many messages before the end of a commit
             frozen = asyncio.create_task(commit_record(sink, 3))
             while relay.messages <= relay.limit and not frozen.done():
@@ -145,7 +145,7 @@ async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, m
         monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
         sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
         await others[0].execute("LOCK TABLE _collect_positions")
-        monkeypatch.setattr("plugins.sql.postgresql.STALL_TIMEOUT", 1)
+        monkeypatch.setattr("plugins.postgresql.dialect.STALL_TIMEOUT", 1)
         with pytest.raises(Retryable, match="holds a lock"):
             await commit_record(sink, 1)
         for db in others:

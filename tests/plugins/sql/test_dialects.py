@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from plugins.sql.source import SqlSource
+from plugins.sql.reading.source import SqlSource
 from plugins.sql.url import load_dialects, parse_database_url
 from tests.plugins.sample_data import collect_run
 
 MODULE = """
-from plugins.sql.sqlite import Sqlite
+from plugins.sqlite.dialect import Sqlite
 from plugins.sql.url import Dialect
 
 class Acme(Sqlite):
@@ -69,8 +69,8 @@ async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) ->
 def test_checking_options_imports_no_driver() -> None:
     code = """
 import sys
-from plugins.sql.mysql_changes import MysqlChangesOptions
-from plugins.sql.sink import SqlSinkOptions
+from plugins.mysql.changes import MysqlChangesOptions
+from plugins.sql.writing.sink import SqlSinkOptions
 MysqlChangesOptions(url="mysql://user@host/shop", table="t")
 SqlSinkOptions(url="postgresql://user@host/shop", table="t")
 assert not {"asyncmy", "asyncpg"} & sys.modules.keys()

@@ -21,8 +21,8 @@ from plugins.net import NetworkRules
 from plugins.sql import pool
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database
-from plugins.sql.sink import SqlSink
-from plugins.sql.source import SqlSource
+from plugins.sql.reading.source import SqlSource
+from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, base, shared
 from tests.plugins.sample_data import make_request
 

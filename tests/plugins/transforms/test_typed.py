@@ -19,7 +19,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.testing import make_context
 from collect_node.plugin.types import TEXT, build_schema, parse_type
 from collect_node.plugin.values import convert_value, to_json_value
-from node.execution.records import protect_verbatim_fields
+from node.execution.host.records import protect_verbatim_fields
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 from plugins.transforms.operations import LAYOUT_WORDS
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values

@@ -20,8 +20,8 @@ import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
 from tests.node.cli.copy.test_servers import ORDERS, ROWS, create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, query_file
+from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
-from tests.plugins.sql.test_duckdb import open_as_analyst
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()

@@ -17,7 +17,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plugin import PluginContext
 from collect_node.schema.alerts import Alert, AlertSetup, Silence
 from node.cli.app import run_command
-from node.execution.secrets import Secrets
+from node.execution.host.secrets import Secrets
 from node.service import Service
 from node.services import SERVICES
 from node.services.alerts.delivery import AlertSender, DeliveryError

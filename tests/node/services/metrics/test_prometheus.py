@@ -15,7 +15,7 @@ import yaml
 
 from collect_node import AsyncClient
 from collect_node.schema.sites import SiteReport
-from node.execution.plugin_calls import TenantCache
+from node.execution.host.plugin_calls import TenantCache
 from node.services.metrics import MAX_LABEL_VALUES
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready

@@ -16,8 +16,8 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import ResourceUse
-from node.execution.plugin_context import Unlimited
-from node.execution.shared_rate import SharedRate
+from node.execution.host.plugin_context import Unlimited
+from node.execution.host.shared_rate import SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.permits import Concurrency, PermitQueue
 from node.services.resources.rates import LOCK_TTL

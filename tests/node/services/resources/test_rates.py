@@ -10,8 +10,8 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.execution.plugin_context import Unlimited
-from node.execution.shared_rate import SharedRate
+from node.execution.host.plugin_context import Unlimited
+from node.execution.host.shared_rate import SharedRate
 from node.problems import Refused
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
@@ -28,7 +28,7 @@ def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
 
 async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, delays = [0.0], [0.001, 5.0, 0.001]
-    monkeypatch.setattr("node.execution.shared_rate.read_boottime", lambda: clock[0])
+    monkeypatch.setattr("node.execution.host.shared_rate.read_boottime", lambda: clock[0])
 
     async def ask(*_: Any) -> Any:
         clock[0] += delays.pop()

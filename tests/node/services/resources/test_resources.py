@@ -13,7 +13,7 @@ from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.cluster import Allocation, ResourceUse
 from node.cli.app import run_command
 from node.cli.failures import OK, USAGE
-from node.execution.shared_rate import TenantResources
+from node.execution.host.shared_rate import TenantResources
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant
 from tests.scenarios.mesh import wait_until

@@ -7,7 +7,7 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
-from node.execution.secrets import Secrets
+from node.execution.host.secrets import Secrets
 from node.security.data_keys import load_secrets_cipher
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin.data import ExportPiece
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
 from node.problems import Refused
 from node.services.tasks.export import Exporter, ReadExportPiece, stream_export
 from plugins.files.writing.export import PIECE_BYTES

@@ -82,7 +82,7 @@ def test_a_worker_hides_the_variables_that_libraries_read() -> None:
     hidden = dict.fromkeys(
         ["AWS_SESSION_TOKEN", "TOKEN", "AZURE_STORAGE_SAS_TOKEN", "PGPASSWORD", "PGDATABASE"], "mine"
     )
-    code = "import os, node.execution.environment as e; e.hide_credential_variables(); os.system('/usr/bin/env')"
+    code = "import os, node.execution.host.environment as e; e.hide_credential_variables(); os.system('/usr/bin/env')"
     output = subprocess.check_output([sys.executable, "-c", code], env=hidden | {"OTHER": "kept"}, text=True)
     assert "mine" not in output
     assert "OTHER=kept" in output

@@ -14,7 +14,7 @@ from aiohttp import ClientSession
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.execution.plugin_calls import ReadCache, WriteCache
+from node.execution.host.plugin_calls import ReadCache, WriteCache
 from node.service import Service
 from node.services import SERVICES
 from tests.node.api.conftest import ROUTES

@@ -60,7 +60,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     async def has_succeeded() -> bool:
         return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name))
 
-    monkeypatch.setattr("node.execution.watchdog.HANG_CPU", 2.0)
+    monkeypatch.setattr("node.execution.workers.watchdog.HANG_CPU", 2.0)
     monkeypatch.setenv("COLLECT_URL", node.url)
     await configure_alerts(owner, {"wait": 0})
     (node.root / "greedy.log").write_text("a" * 99 + "!\n")

@@ -8,8 +8,8 @@ from aiohttp import test_utils, web
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import TenantPolicy
-from node.execution.roots import FolderRoots
-from node.execution.sandbox import TenantRules, build_tenant_roots
+from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import TenantRules, build_tenant_roots
 from plugins.net import NetworkRules
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.services.tenants.conftest import change_tenant, create_tenant, make_copy_spec

@@ -9,7 +9,7 @@ from msgspec.json import encode
 from redis import Redis
 
 from collect_node import AsyncClient, ProblemError
-from node.execution.trial import MAX_FIELDS, MAX_RECORDS, MAX_VALUE_LENGTH, QUEUE_NOTE, Sample
+from node.execution.jobs.trial import MAX_FIELDS, MAX_RECORDS, MAX_VALUE_LENGTH, QUEUE_NOTE, Sample
 from node.services.tasks.preview import MAX_CONCURRENT_TRIALS
 from tests.node.running import RunningNode
 from tests.node.services.alerts.inbox import serve_inbox

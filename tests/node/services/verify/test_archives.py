@@ -12,7 +12,7 @@ import pytest
 from gossip.identity import NodeId
 from node.calls import find_handlers
 from node.core import user_facts
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
 from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decode_row, encode_row
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, ReadArchivedRow, RepairRow

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin.testing import FolderRoots
-from node.execution import roots
+from node.execution.host import roots
 from node.services.verify.outputs import CheckFolder, FolderCheck, ListOutputs, SlotInspector
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.writing.manifest import MANIFEST_FILE

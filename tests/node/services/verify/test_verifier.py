@@ -12,7 +12,7 @@ from collect_node.schema.tasks import Finding, VerifySummary
 from gossip.identity import NodeId
 from node.calls import find_handlers
 from node.cli.app import run_command
-from node.execution.roots import FolderRoots
+from node.execution.host.roots import FolderRoots
 from node.problems import build_refusal
 from node.services.verify.verifier import Verifier
 from plugins.registry import Registry

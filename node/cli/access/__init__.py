@@ -1,0 +1,1 @@
+"""The commands for access: tokens, logins, tenants, secrets and the audit log."""

@@ -1,0 +1,1 @@
+"""The commands that operate a mesh: nodes, settings, resources, alerts, verification, retention and backups."""

@@ -1,0 +1,1 @@
+"""The commands for named connections, connectors and plugins."""

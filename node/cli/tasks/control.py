@@ -1,0 +1,407 @@
+"""The commands that control tasks: run, pause, resume, retry, cancel, delete.
+
+Tasks are named by id or name, or chosen by a filter. A filter shows a preview and asks before it changes
+anything.
+"""
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from operator import methodcaller
+from pathlib import Path
+from time import monotonic
+from typing import Annotated, Any, Literal
+
+import msgspec
+from cyclopts import Parameter
+
+from collect_node import AsyncClient, ProblemError, WaitTimeout
+from collect_node.plurals import format_count
+from collect_node.schema.tasks import Task, is_selected
+from collect_node.site_status import format_names
+from node.cli.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
+from node.cli.output import OutputFormat, format_table, print_warning
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    AtSite,
+    Endpoint,
+    Flag,
+    Ids,
+    Output,
+    RepeatedOption,
+    Yes,
+    ask_confirmation,
+    call_mesh,
+    parse_duration_flag,
+    report_refusals,
+    send_confirmed,
+)
+from node.cli.spec_files import read_input
+from node.cli.tasks.change import print_task_warnings
+from node.cli.tasks.show import RunOutcome, build_short_task_row, print_tasks
+from node.cli.tasks.sites import refuse_waiting
+from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
+from state.envelope import chunk_by_size
+
+CONFLICT = 409
+"""The status of a refusal that is due to the state of the task."""
+MAX_PREVIEW_TASKS = 10
+"""Tasks listed in the preview."""
+
+MAX_REPLAY_BYTES = 400 << 10
+"""Bytes of the dead letters in one request. A node accepts 512 KiB."""
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class TaskSelection:
+    """The filter that chooses tasks if none is named."""
+
+    state: Annotated[RepeatedOption, Parameter(help="Tasks in this state. Repeat it for several states.")] = ()
+    tenant: Annotated[
+        str | None, Parameter(help="Tasks of this tenant. With names: the tenant that they belong to.")
+    ] = None
+    name: Annotated[str | None, Parameter(help="Tasks with this name. * stands for any text, as in 'feed-*'.")] = None
+    last_run: Annotated[RunOutcome | None, Parameter(help="Tasks whose last run ended like this.")] = None
+    all: Annotated[Flag, Parameter(help="All tasks.")] = False
+    yes: Yes = False
+
+
+NO_SELECTION = TaskSelection()
+
+
+@dataclass(frozen=True)
+class ControlRequest:
+    """An action on tasks, and how to send it and print the result."""
+
+    action: str
+    arguments: dict[str, Any]
+    selection: TaskSelection
+    output: OutputFormat
+    endpoint: Endpoint
+    deadline: float | None = None
+    """For --wait: the time of `monotonic` until which to wait."""
+    site: str | None = None
+
+
+def pause_tasks(
+    *ids: Ids,
+    site: AtSite = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Pause tasks. When you resume them, they continue where they stopped.
+
+    A task with `sites` is paused at all sites, or with --site at one. A site that is offline pauses when it is next
+    connected.
+
+    For example:
+
+        collect task pause weather
+        collect task pause --state running --tenant sales
+    """
+    return _control_tasks(ids, ControlRequest("pause", {}, selection, output, endpoint, site=site))
+
+
+def resume_tasks(
+    *ids: Ids,
+    site: AtSite = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Resume paused tasks.
+
+    For example:
+
+        collect task resume weather
+        collect task resume --state paused --yes
+    """
+    return _control_tasks(ids, ControlRequest("resume", {}, selection, output, endpoint, site=site))
+
+
+def cancel_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
+    """Cancel tasks for good.
+
+    For example:
+
+        collect task cancel weather
+        collect task cancel --state pending --tenant sales
+    """
+    return _control_tasks(ids, ControlRequest("cancel", {}, selection, output, endpoint))
+
+
+def run_tasks(
+    *ids: Ids,
+    full_refresh: Flag = False,
+    reload: Flag = False,
+    stream: RepeatedOption = (),
+    accept_sink: Flag = False,
+    accept_new: Flag = False,
+    site: AtSite = None,
+    wait: Flag = False,
+    timeout: str | None = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Start a run now. The schedule of a task stays as it is.
+
+    For example:
+
+        collect run weather --wait --timeout 1h
+        collect run --name 'feed-*'
+
+    Args:
+        full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the records in
+            the sinks. This also takes over a sink from an earlier task with the same name. You are asked first if
+            that would drop rows which the source may no longer have.
+        reload: Read all rows again, and update them by key. Rows that the source no longer has stay in the sinks.
+        stream: With --full-refresh: refresh only this stream, such as a table. Wildcards are allowed. The other streams
+            run as usual.
+        accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
+            records stay missing, and a sink without a key may get records twice.
+        accept_new: Copy the new tables and columns that the task has held back because it masks or drops a field.
+            `collect show` lists them.
+        wait: Follow the new run until it ends. It begins after a run that is in progress, or when a paused task is
+            resumed. The exit code is 0 if it succeeded, 3 if it has dead letters or only some streams failed, and 1 if
+            it failed, was cancelled, or the time is up. A task with `sites` has no run to wait for.
+        timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
+    """
+    if full_refresh and accept_sink:
+        raise UsageError("use --full-refresh or --accept-sink, but not both")
+    if stream and not full_refresh:
+        raise UsageError("--stream needs --full-refresh; to leave a stream out, set skip = true in [streams.NAME]")
+    options = {
+        "full_refresh": full_refresh,
+        "accept_sink": accept_sink,
+        "accept_new": accept_new,
+        "reload": reload,
+        "streams": list(stream),
+    }
+    given = {name: chosen for name, chosen in options.items() if chosen}
+    deadline = monotonic() + parse_timeout(timeout, wait=wait)
+    request = ControlRequest("run", given, selection, output, endpoint, deadline if wait else None, site)
+    return _control_tasks(ids, request)
+
+
+def retry_tasks(
+    *ids: Ids,
+    strategy: Literal["fixed", "linear", "exponential"] | None = None,
+    attempts: int | None = None,
+    delay: str | None = None,
+    max_delay: str | None = None,
+    dead_letters: Flag = False,
+    file: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
+    code: RepeatedOption = (),
+    letter: Annotated[RepeatedOption, Parameter(name="--id")] = (),
+    site: AtSite = None,
+    wait: Flag = False,
+    timeout: str | None = None,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Run failed tasks again from where they stopped, or replay dead letters.
+
+    A task with dead letters stays `partial` until all of them are delivered. For example:
+
+        collect task retry weather --wait
+        collect task retry weather --dead-letters --file edited.jsonl
+
+    Args:
+        strategy: How the delay between attempts grows. This and the next three options change the retry policy
+            of the task for good, so they apply to all later runs.
+        attempts: Attempts in a row without progress before the task fails, including the first.
+        delay: The first delay, such as 5s.
+        max_delay: The longest delay, such as 10m.
+        dead_letters: Replay dead letters: all of them, or those chosen by --file, --code or --id.
+        file: Replay the dead letters in this file. `collect task errors TASK --dead-letters` writes one; you may
+            edit it.
+        code: Replay the dead letters with this code. Repeat it for several codes.
+        letter: Replay the dead letter with this id. Repeat it for several ids.
+        wait: Follow the retry until it ends. The exit code is that of `collect run --wait`.
+        timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
+    """
+    arguments: dict[str, Any] = {
+        "strategy": strategy,
+        "attempts": attempts,
+        "delay": None if delay is None else parse_duration_flag("--delay", delay),
+        "max_delay": None if max_delay is None else parse_duration_flag("--max-delay", max_delay),
+        "codes": list(code) or None,
+        "ids": list(letter) or None,
+    }
+    if file and (code or letter):
+        raise UsageError("use --file, or --code and --id, but not both")
+    if file:
+        arguments["letters"] = _read_letters(file)
+    elif dead_letters and not (code or letter):
+        arguments["dead_letters"] = True
+    given = {name: value for name, value in arguments.items() if value is not None}
+    deadline = monotonic() + parse_timeout(timeout, wait=wait)
+    request = ControlRequest("retry", given, selection, output, endpoint, deadline if wait else None, site)
+    return _control_tasks(ids, request)
+
+
+def delete_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
+    """Delete tasks and their history. Published rows stay.
+
+    A running task is cancelled first. For example:
+
+        collect task delete weather
+        collect task delete --name 'test-*' --state failed
+    """
+    if ids and not selection.yes:
+        ask_confirmation(f"delete {', '.join(ids)}?")
+    return _control_tasks(ids, ControlRequest("delete", {}, selection, output, endpoint))
+
+
+def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
+    selection = request.selection
+    filtered = selection.state or selection.name or selection.last_run or selection.all
+    if ids and filtered:
+        raise UsageError("name tasks, or choose them with a filter or --all, but not both")
+    if not (ids or filtered or selection.tenant):
+        raise UsageError("name at least one task, or choose tasks with --state, --tenant, --name or --all")
+    if request.deadline is not None and not ids:
+        raise UsageError("--wait needs the names of the tasks, not a filter")
+    if request.site is not None and not (ids and request.site):
+        raise UsageError("--site needs the name of a site, and the names of the tasks instead of a filter")
+    return _control_by_ids(ids, request) if ids else _control_by_filter(request)
+
+
+def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
+    """Send one request per id. A refusal is reported and does not stop the others."""
+
+    async def apply_to_each_task(client: AsyncClient) -> tuple[list[Task], list[str]]:
+        done, refused = list[Task](), list[str]()
+        if request.deadline is not None:
+            await _require_local_runs(client, ids, request)
+        for ref in ids:
+            try:
+                done += await _apply_action(client, ref, request)
+            except WaitTimeout as error:
+                refused.append(sanitize_text(str(error)))
+            except ProblemError as error:
+                if choose_refusal_code(error.problem) == USAGE:
+                    raise  # the arguments are the same for all tasks
+                refused.append(f"{ref}: {format_problem(error.problem)}")
+        return done, refused
+
+    done, refused = call_mesh(request.endpoint, apply_to_each_task)
+    if request.action == "delete" and request.output == "table":
+        for task in done:
+            print(f"{get_task_label(task)} deleted")
+    elif done and request.deadline is None:
+        _print_changed_tasks(done, request)
+    if done:
+        _note_changed_policy(request)
+    for task in done:
+        print_task_warnings(task)
+    code = report_refusals(refused, len(ids))
+    if request.deadline is None or not done:
+        return code
+    return follow_runs(request.endpoint, done, request.output, timeout=request.deadline - monotonic()) or code
+
+
+async def _require_local_runs(client: AsyncClient, ids: tuple[str, ...], request: ControlRequest) -> None:
+    """Refuse --wait for a task with `sites`, before anything is started."""
+    if request.site:
+        raise refuse_waiting(ids[0])
+    for ref in ids:
+        with suppress(ProblemError):  # the action reports it
+            if any("sites" in task.spec for task in await client.find_tasks(ref, tenant=request.selection.tenant)):
+                raise refuse_waiting(ref)
+
+
+def _print_changed_tasks(tasks: list[Task], request: ControlRequest) -> None:
+    """Print the tasks. For a task with `sites`, say which sites get the command, and when."""
+    at_sites = [task for task in tasks if "sites" in task.spec and request.output == "table"]
+    if others := [task for task in tasks if task not in at_sites]:
+        print_tasks(others, request.output)
+    for task in at_sites:
+        listed = call_mesh(request.endpoint, methodcaller("list_sites", task=task.id))
+        sites = [site for site in listed if request.site in (None, site.name)]
+        line = f"{get_task_label(task)}: {request.action} requested at "
+        line += request.site or format_count(len(sites), "site")
+        if absent := [site.name for site in sites if site.state != "online"]:
+            line += f"; it reaches {format_names(absent)} when next connected"
+        print(line)
+
+
+async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) -> list[Task]:
+    """Apply the action. Of a task with `sinks`, skip those in another state, so a retry affects only failed sinks."""
+    if request.action == "run" and request.deadline is not None:
+        timeout = request.deadline - monotonic()
+        start = partial(client.start_run, ref, **request.arguments, tenant=request.selection.tenant, timeout=timeout)
+        return await send_confirmed(start, yes=request.selection.yes)
+    done: dict[str, Task] = {}
+    refused: ProblemError | None = None
+    for task in await client.find_tasks(ref, tenant=request.selection.tenant):
+        for arguments in _split_arguments(request.arguments):
+            try:
+                send = partial(client.control_task, task.id, request.action, arguments, site=request.site)
+                done[task.id] = await send_confirmed(send, yes=request.selection.yes)
+            except ProblemError as error:
+                refused = error
+    if refused is not None and (not done or refused.problem.status != CONFLICT):
+        raise refused
+    return list(done.values())
+
+
+def _split_arguments(arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    """List the arguments of each request. Dead letters take as many requests as they need."""
+    if "letters" not in arguments:
+        return [arguments]
+    chunks = chunk_by_size(arguments["letters"], lambda letter: len(msgspec.json.encode(letter)), MAX_REPLAY_BYTES)
+    return [{**arguments, "letters": chunk} for chunk in chunks]
+
+
+def _control_by_filter(request: ControlRequest) -> int:
+    """Apply the action to all matching tasks, after a preview and a confirmation."""
+    action, selection, endpoint = request.action, request.selection, request.endpoint
+    filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
+    if not selection.yes:
+        page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
+        page.items = [task for task in page.items if is_selected(task, action, selection.state)]
+        if not (page.items or page.next):
+            print("no task matches")
+            return OK
+        print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))
+        more = "more than " if page.next else ""
+        ask_confirmation(f"{action} {more}{format_count(len(page.items), 'task')}?")
+
+    async def apply_to_matches(client: AsyncClient) -> int:
+        send = partial(
+            client.control_tasks, action, request.arguments, **filters, all=selection.all, on_warning=print_warning
+        )
+        return await send_confirmed(send, yes=selection.yes)
+
+    count = call_mesh(endpoint, apply_to_matches)
+    print(f"{action}: applied to {format_count(count, 'task')}")
+    _note_changed_policy(request)
+    return OK
+
+
+def _note_changed_policy(request: ControlRequest) -> None:
+    if not request.arguments.keys().isdisjoint(("strategy", "attempts", "delay", "max_delay")):
+        print("the retry policy has changed for all later runs too", file=sys.stderr)
+
+
+def _read_letters(file: Path) -> list[Any]:
+    letters = []
+    for number, line in enumerate(read_input(str(file)).split("\n"), 1):
+        try:
+            letter = msgspec.json.decode(line, type=dict[str, Any]) if line.strip() else {}
+        except msgspec.DecodeError as error:
+            raise UsageError(f"{file}:{number}: not a JSON object: {error}") from None
+        letters += [{"id": letter.get("id"), "record": letter.get("record")}] if letter else []
+    if not letters:
+        raise UsageError(f"{file}: there are no dead letters in it")
+    return letters

@@ -1,0 +1,234 @@
+"""`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
+
+import sys
+from collections.abc import Iterator
+from contextlib import nullcontext
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+
+from collect_node import AsyncClient
+from collect_node.plurals import format_count
+from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
+from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
+from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    Yes,
+    ask_confirmation,
+    call_mesh,
+    combine_exit_codes,
+    report_refusals,
+    send_confirmed,
+)
+from node.cli.spec_files import Specs, read_spec_files
+from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
+from node.cli.tasks.show import print_tasks
+from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
+from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
+from state.envelope import chunk_by_size
+
+MAX_BULK_LINES, MAX_BULK_BYTES = 5000, 8 << 20
+"""The most lines and bytes in one bulk request."""
+
+OUTCOME_TEXTS = {
+    "create": "would be a new task",
+    "run": "exists, and would run again",
+    "nothing": "exists, and collects new records automatically: nothing would change",
+    "refuse": "exists with other values: `collect submit` refuses the file, `collect task apply` changes the task",
+}
+
+
+def submit_tasks(
+    *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
+    bulk: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
+    force: Flag = False,
+    yes: Yes = False,
+    durability: int | None = None,
+    wait: Flag = False,
+    timeout: str | None = None,
+    plan: Flag = False,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Submit tasks: files in TOML, YAML or JSON, or many tasks from one file.
+
+    For example:
+
+        collect submit weather.toml --wait
+        collect submit weather.toml --plan
+        collect submit --bulk tasks.jsonl
+
+    Args:
+        files: Task files. Use - for standard input.
+        bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
+        force: Collect everything again: a range that was already collected, or an incremental task from its start.
+        durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits
+            as its setting says, and accepts one disk after a second.
+        wait: Follow the tasks until they end. For a new task with a schedule, wait for its first scheduled run. The
+            exit code is that of `collect run --wait`.
+        timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
+        plan: Show what would happen, and change nothing.
+    """
+    for name in files:
+        if name.startswith("-") and name != "-":
+            raise UsageError(f"unknown option: {name}; for a file with this name, write ./{name}")
+    limit = parse_timeout(timeout, wait=wait)
+    if durability not in (None, 1, 2):
+        raise UsageError("--durability must be 1 or 2")
+    if plan and (bulk is not None or wait):
+        raise UsageError("--plan cannot be combined with --bulk or --wait")
+    if bulk is not None:
+        if files or wait:
+            raise UsageError("--bulk cannot be combined with task files or --wait")
+        if force and not yes:
+            ask_confirmation(
+                f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
+            )
+        return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
+    specs = read_spec_files(files, "submit")
+    if plan:
+        return _show_plans(specs, output, endpoint, force=force)
+    if wait and (at_sites := [spec for _, spec in specs if "sites" in spec]):
+        raise refuse_waiting(str(at_sites[0].get("name", "TASK")), "nothing was submitted: leave out --wait; ")
+    if force and not yes and (names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs))):
+        listed = sanitize_text(", ".join(names))
+        ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
+
+    async def submit_spec(client: AsyncClient, spec: dict[str, Any]) -> list[Task]:
+        return await send_confirmed(partial(client.submit, spec, durability=durability, force=force), yes=yes)
+
+    submitted, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(submit_spec, client)))
+    tasks = list(chain.from_iterable(submitted))
+    if any("sites" in task.spec for task in tasks):
+        call_mesh(endpoint, lambda client: fetch_site_summaries(client, tasks))
+    if tasks and (output == "table" or not wait):
+        print_tasks(tasks, output)
+    for task in tasks:
+        print_task_warnings(task)
+        if wait and task.state == "scheduled" and not task.started_run:
+            label = get_task_label(task)
+            effect = "the result is that of its last run"
+            if task.run is None:
+                effect = "--wait waits until the task is due. Ctrl-C ends the wait and keeps the task"
+            print_warning(f"{label}: no run was started, so {effect}; `collect run {label} --wait` starts one")
+    code = report_refusals(refused, len(specs))
+    ended = follow_runs(endpoint, tasks, output, timeout=limit) if wait and tasks else OK
+    return code if ended == OK or code == PARTLY else ended
+
+
+async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str]:
+    """Return the existing tasks that would store the rows of their range a second time."""
+    names = []
+    for _, task in (task for label, spec in specs for task in expand_sinks(label, spec)):
+        sinks = task.get("sink")
+        keyed = [isinstance(s, dict) and s.get("key") for s in (sinks if isinstance(sinks, list) else [sinks])]
+        if task.get("mode") == "range" and not all(keyed) and isinstance(task.get("name"), str):
+            names += [task["name"]] if await client.find_task_by_spec(task) is not None else []
+    return names
+
+
+def _submit_bulk_file(
+    path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool, yes: bool
+) -> int:
+    """Submit the lines in large requests. Refused lines are reported with their number."""
+
+    async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
+        total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
+        for first, lines in _read_line_chunks(path):
+            answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force, yes=yes)
+            for line in answer.rejected:
+                line.line += first
+            total.accepted += answer.accepted
+            total.ids += answer.ids
+            total.rejected += answer.rejected
+            total.durability = min(total.durability, answer.durability)
+        return total
+
+    answer = call_mesh(endpoint, send_chunks)
+    if output == "table":
+        print(
+            f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on "
+            f"{format_count(answer.durability, 'disk')}"
+        )
+    else:
+        print_result(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
+    refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
+    return report_refusals(refused, answer.accepted + len(refused))
+
+
+def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
+    """Yield (lines before, lines) for each request. Empty lines are kept, so that line numbers match the file."""
+    first, min_size = 0, MAX_BULK_BYTES // MAX_BULK_LINES
+    try:
+        with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+            lines = (raw.rstrip(b"\r\n") for raw in file)
+            for chunk in chunk_by_size(lines, lambda line: max(len(line), min_size), MAX_BULK_BYTES):
+                yield first, chunk
+                first += len(chunk)
+    except OSError as error:
+        raise UsageError(f"{path}: cannot be read: {error.strerror}") from None
+
+
+def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:
+    """Print what each submit would do, and return the exit code that it would have."""
+    files, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(client.plan_task, force=force)))
+    plans = [plan for file in files for plan in file]
+    if output != "table":
+        print_items(plans, _build_plan_row, output)
+    for plan in plans:
+        if output == "table":
+            print(_describe_plan(plan))
+        for warning in plan.warnings:
+            print_warning(f"{plan.name or 'the task'}: {warning}")
+    for refusal in refused:
+        print(refusal, file=sys.stderr)
+    conflicts = [file for file in files if any(plan.does == "refuse" for plan in file)]
+    return combine_exit_codes([*refused, *conflicts], len(specs))
+
+
+def _describe_plan(plan: SubmitPlan) -> str:
+    lines = [f"{plan.name or 'the task'} {OUTCOME_TEXTS[plan.does]}", *format_changes(plan.changes)]
+    runs = plan.runs_at or "at once" if plan.does in ("create", "run") else None
+    about = {
+        "runs": runs,
+        "collects": _describe_run_extent(plan),
+        "writes to": ", ".join(plan.sinks),
+        "nodes": ", ".join(plan.nodes) or "none can run it now",
+        "shards": _describe_shards(plan.shards),
+        "limits": ", ".join(f"{key} = {value}" for key, value in plan.limits.items()) or None,
+    }
+    return "\n  ".join([*lines, *format_pairs(about).splitlines()])
+
+
+def _describe_shards(shards: int | None) -> str:
+    if shards is None:
+        return "one for each step of the range"
+    return "1" if shards == 1 else f"about {shards:,} for each stream, or fewer if the source has little data"
+
+
+def _describe_run_extent(plan: SubmitPlan) -> str | None:
+    """Say which part of the data the run would collect. None means all of it."""
+    if plan.ranges is not None:
+        return ", ".join(f"{low} to {high}" for low, high in plan.ranges) or "nothing: all of it is there"
+    if names := [stream.name for stream in plan.streams if stream.name and stream.cursor_field]:
+        return (
+            f"{len(names)} of {format_count(len(plan.streams), 'stream')} from their own cursors; "
+            "`collect show` lists them"
+        )
+    return None if plan.since is None else f"records from {plan.since}"
+
+
+def _build_plan_row(plan: SubmitPlan) -> dict[str, Any]:
+    keys = ("name", "tenant", "does", "task", "runs_at")
+    return {key: getattr(plan, key) for key in keys} | {
+        "sinks": " ".join(plan.sinks),
+        "nodes": " ".join(plan.nodes),
+        "shards": plan.shards,
+    }

@@ -1,0 +1,208 @@
+"""`collect try`: reads the first records of a task's source, without a node and without writing anything."""
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncIterator
+from decimal import Decimal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from cyclopts import Parameter
+
+from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
+from node.cli.local_connections import export_connections
+from node.cli.output import format_pairs, format_table, print_result, print_warning
+from node.cli.session import Output, load_node_config
+from node.cli.spec_files import read_specs
+from node.cli.tasks.show import format_streams
+
+if TYPE_CHECKING:
+    from collect_node.plugin.data import SelectorMatches
+    from node.config.config import Config
+    from node.core.protocol.jobs import Job
+    from node.execution.host.plugins import JobPlugins
+    from node.execution.jobs.trial import Sample
+    from node.spec.check import CheckedSpec
+
+TRIAL_TIMEOUT = 60.0
+"""Seconds that the source has to deliver its records."""
+MAX_COLUMNS = 6
+"""Columns that a table of records shows."""
+
+
+def try_task(
+    file: Annotated[str, Parameter(help="Task file. - reads standard input.")],
+    *,
+    records: Annotated[int, Parameter(help="How many records to show.")] = 5,
+    stream: Annotated[str, Parameter(help="The stream whose records to show. By default the first that has any.")] = "",
+    config: Annotated[Path | None, Parameter(help="node.toml with the roots and networks to use.")] = None,
+    output: Output = "table",
+) -> int:
+    """Connect to the source of a task and show its first records. Needs no node, and writes nothing.
+
+    It also shows the type of each field, and the column that the sink would create for it. For a crawl, it shows
+    what each selector finds.
+
+    It uses the folders and secrets that a node would have if you started it here.
+
+    For example:
+
+        collect try weather.toml
+    """
+    from node.spec.sinks import describe_destinations
+    from plugins.registry import Registry
+
+    (label, spec), *more = read_specs(file)
+    if more:
+        raise UsageError(f"{file} holds {1 + len(more)} tasks; try one at a time")
+    settings = load_node_config(config)
+    connections = export_connections(spec)
+    tasks = check_local_task(label, spec, settings, connections)
+    for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
+        print_warning(f"{label}: {hint}")
+    result = asyncio.run(_run_trial(tasks[0], settings, connections, max(1, records), stream))
+    for warning in result.warnings:
+        print_warning(warning)
+    folders = {name: str(root.path) for name, root in settings.roots.items()}
+    result.sinks = [
+        line for task in tasks for line in describe_destinations(task.spec, folders, Registry.from_entry_points())
+    ]
+    if output == "table":
+        _print_sample(result)
+    else:
+        print_result(result, result.records, output)
+    return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
+
+
+def check_local_task(
+    label: str, spec: dict[str, Any], config: "Config", connections: dict[str, str]
+) -> list["CheckedSpec"]:
+    from collect_node.schema.tasks import ProblemItem
+    from node.execution.host.programs import check_local_configs, list_programs
+    from node.execution.host.secrets import Secrets
+    from node.problems import build_validation_error
+    from node.spec.check import SpecChecker
+    from node.spec.model import SpecContext
+    from node.spec.problems import InvalidSpec
+    from plugins.registry import Registry
+
+    context = SpecContext(
+        roots={name: root.shared for name, root in config.roots.items()},
+        folders={name: str(root.path) for name, root in config.roots.items()},
+        secrets=Secrets(config.node.data_dir / "secrets").list_names(),
+        connections=Secrets(None, connections).list_connections(),
+        nodes=frozenset(),
+        has_mesh=False,
+        programs=list_programs(config).list_offers().union(config.exec.programs),
+    )
+    try:
+        if "sites" in spec:
+            remedy = "remove `sites` from the file, and try it at one of the sites"
+            raise InvalidSpec([ProblemItem(pointer="/sites", message="the source is at the sites", remedy=remedy)])
+        # Only a mesh can check these keys.
+        wanted = {key: value for key, value in spec.items() if key not in ("placement", "on_partition")}
+        tasks = SpecChecker(Registry.from_entry_points(), context).check_file(wanted)
+        return check_local_configs(tasks, list_programs(config))
+    except InvalidSpec as error:
+        raise build_refusal_error(label, build_validation_error(error.items).problem) from None
+
+
+async def _run_trial(
+    checked: "CheckedSpec", config: "Config", connections: dict[str, str], max_records: int, stream: str
+) -> "Sample":
+    from node.execution.jobs.trial import build_trial_job, read_sample
+
+    step = f"source {checked.spec.source['plugin']}"
+    async with open_job(build_trial_job(checked.data), config, connections, step) as plugins:
+        return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream)
+
+
+@contextlib.asynccontextmanager
+async def open_job(
+    job: "Job", config: "Config", connections: dict[str, str], step: str, *, is_command: bool = False
+) -> AsyncIterator["JobPlugins"]:
+    """Set up the plugins of a job as a node that starts here would. An error in the block becomes a CommandError.
+
+    `connections`: see `export_connections`. `step`: what an error message begins with. `is_command`: see
+    `NetworkRules`.
+    """
+    from node.execution.host.plugin_context import PluginCounters
+    from node.execution.host.plugins import JobPlugins, PluginHost
+    from node.execution.host.programs import list_programs
+    from node.execution.host.roots import build_roots
+    from node.execution.host.sandbox import Sandboxes
+    from node.execution.host.secrets import Secrets
+    from node.execution.jobs.job import classify_error, locate_error
+    from node.security.data_keys import load_secrets_cipher
+    from plugins.http.session import SessionPool
+    from plugins.net import NetworkRules
+    from plugins.registry import Registry
+
+    rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)
+    web, roots = SessionPool(rules), build_roots(config)
+    sandboxes = Sandboxes(roots, rules)
+    host = PluginHost(
+        registry=Registry.from_entry_points(),
+        roots=roots,
+        sandboxes=sandboxes,
+        secrets=Secrets(config.node.data_dir / "secrets", os.environ | connections, cipher=load_secrets_cipher(config)),
+        metrics=PluginCounters().get_metrics,
+        log=lambda *_, **__: None,
+        http=web.get_session,
+        network=rules,
+        programs=list_programs(config),
+    )
+    try:
+        plugins = JobPlugins(job, host)
+        try:
+            yield plugins
+        except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
+            fault = classify_error(error, step, plugins.secret_values)
+            location = "" if fault.expected else f"\n  at {locate_error(error)}"
+            raise CommandError(sanitize_text(fault.message) + location) from None
+    finally:
+        await web.close()
+        await sandboxes.close()
+
+
+def _format_value(value: Any) -> str:
+    """Format a value of a record as it is. A table would round numbers and group their digits."""
+    if isinstance(value, str | Decimal):
+        return str(value)
+    return "-" if value is None else format_json(value)
+
+
+def _describe_selector(matches: "SelectorMatches") -> dict[str, str]:
+    share = f"{matches.hits} of {matches.tried}" if matches.hits else f"nothing in {matches.tried}"
+    finds = share if matches.tried else "not tried"
+    return {"for": matches.name, "selector": matches.selector, "finds": finds, "example": matches.example[:60]}
+
+
+def _print_sample(result: "Sample") -> None:
+    print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
+    if result.streams:
+        print(f"\n{format_streams(result.streams)}")
+    if result.stream and result.records:
+        print(f"\nthe stream {sanitize_text(result.stream)} (--stream shows another):")
+    if result.fields:
+        rows = [
+            {"field": name, "type": kind} | {f"in {sink}": columns[name] for sink, columns in result.columns.items()}
+            for name, kind in result.fields.items()
+        ]
+        print(f"\n{format_table(rows)}")
+    if result.selectors:
+        print(f"\n{format_table([*map(_describe_selector, result.selectors)])}")
+    if not result.records:
+        print("\nthe source has no records for this task")
+    else:
+        columns = list(result.fields)[:MAX_COLUMNS]
+        rows = [{name: _format_value(record.get(name)) for name in columns} for record in result.records]
+        print(f"\n{format_table(rows)}")
+        if len(result.fields) > MAX_COLUMNS:
+            print(f"{MAX_COLUMNS} of {len(result.fields)} fields are shown; --output json shows all")
+    for reason, count in result.left_out.items():
+        print(f"left out: {count:,} {sanitize_text(reason)}")
+    if result.note:
+        print(result.note)

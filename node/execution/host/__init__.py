@@ -1,0 +1,22 @@
+"""What a plugin runs in: how it is created, what it may reach, and where rejected records go.
+
+    loop               shares the event loop between jobs; interrupts jobs that must stop early
+    binding            binds the names in a task to the fields of its source; holds back new tables and columns
+    letter_masks       removes hidden values from the reason of a dead letter
+    records            gives JSON values to the plugins that are not `typed`
+    dead_letters       collects rejected records and fails a shard that has too many; replays them
+    plugins            creates and initializes the plugins that a task names
+    plugin_context     what a plugin can use: rate limit, counters, named locks
+    plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them
+    shared_rate        waits for the rate tokens and concurrency permits that tasks share
+    roots              the folders in which plugins may read and write
+    environment        hides the credentials in the environment from the libraries in a worker
+    sandbox            what the plugins of an isolated tenant may reach
+    programs           the programs that tasks may run
+    installer          installs connectors with pip
+    secrets            looks up secret values and removes them from texts
+    letter_types       keeps the types of the values in a dead letter
+    change_rules       the settings of each table, if the source follows the log of a database
+
+It imports no other folder of `node.execution`.
+"""

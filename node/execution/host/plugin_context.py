@@ -1,0 +1,168 @@
+"""What a plugin can use while it runs: the rate limit of its shard, counters, and named locks.
+
+The rate limit is GCRA, the generic cell rate algorithm (ITU-T I.371): a leaky bucket that needs one number.
+Locks are renewed and released for the plugin, in the node and in worker processes alike.
+"""
+
+import asyncio
+import contextlib
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Metrics
+from node.calls import Ask
+from node.clock import read_boottime
+from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
+from node.problems import Refused
+
+
+class Unlimited:
+    """A shard without a rate limit."""
+
+    async def take(self, amount: float = 1) -> None:
+        pass
+
+
+class RateLimiter:
+    """Allows at most `rate` units per second, without bursts.
+
+    Taking `amount` units delays the next turn by `amount / rate` seconds. So any window of T seconds holds at
+    most `rate * T` units plus one `take`. `clock`: monotonic seconds. `sleep`: waits that many seconds. Tests
+    replace both.
+    """
+
+    def __init__(
+        self,
+        rate: float,
+        clock: Callable[[], float],
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._interval = 1 / rate
+        self._clock = clock
+        self._sleep = sleep
+        self._next = clock()
+
+    def set_rate(self, rate: float) -> None:
+        """Change the rate. Tokens that were already granted keep their time."""
+        self._interval = 1 / rate
+
+    async def take(self, amount: float = 1) -> None:
+        """Wait until `amount` units are allowed. A cancelled wait returns them, unless another has queued behind it."""
+        start = max(self._next, self._clock())
+        self._next = end = start + amount * self._interval
+        try:
+            while (wait := start - self._clock()) > 0:
+                await self._sleep(wait)
+        except BaseException:
+            if self._next == end:
+                self._next = start
+            raise
+
+
+class _PluginMetrics:
+    def __init__(self) -> None:
+        self.counts = Counter[str]()
+
+    def count(self, name: str, amount: int = 1) -> None:
+        self.counts[name] += amount
+
+
+class PluginCounters:
+    """The plugin counters of one process. Plugins choose the names."""
+
+    def __init__(self) -> None:
+        self._by_plugin = defaultdict[str, _PluginMetrics](_PluginMetrics)
+
+    def get_metrics(self, plugin: str) -> Metrics:
+        return self._by_plugin[plugin]
+
+    def merge(self, counts: dict[str, dict[str, int]]) -> None:
+        for plugin, names in counts.items():
+            self._by_plugin[plugin].counts.update(names)
+
+    def copy_counts(self) -> dict[str, dict[str, int]]:
+        """Return all counters as plugin -> name -> sum."""
+        return {plugin: dict(metrics.counts) for plugin, metrics in self._by_plugin.items() if metrics.counts}
+
+    def take_counts(self) -> dict[str, dict[str, int]]:
+        """Return all counters and reset them to zero."""
+        counts = self.copy_counts()
+        for plugin in counts:
+            self._by_plugin[plugin].counts.clear()
+        return counts
+
+
+LOCK_RETRY_DELAY = 0.5
+"""Seconds between two attempts to get a lock that is taken."""
+MAX_LOCK_TTL = 3600.0
+"""Seconds; the longest ttl of a lock."""
+
+
+@dataclass(eq=False)
+class AcquiredLock:
+    """A lock that the plugin holds. `number`: its fencing token. `until`: when it expires, by `read_boottime`."""
+
+    number: int
+    until: float
+
+    @property
+    def lost(self) -> bool:
+        return read_boottime() >= self.until
+
+    def require_held(self) -> None:
+        if self.lost:
+            raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
+
+
+class TaskLocks:
+    """The named locks of one task. `holder()`: the name that other clients see as the holder."""
+
+    def __init__(self, ask: Ask, tenant: str, holder: Callable[[], str]) -> None:
+        self._ask, self._tenant, self._holder = ask, tenant, holder
+
+    @contextlib.asynccontextmanager
+    async def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[AcquiredLock]:
+        if not 1 <= ttl <= MAX_LOCK_TTL:
+            raise Permanent(f"the ttl of a lock must be 1 to {MAX_LOCK_TTL:g} seconds, not {ttl:g}", code="lock")
+        acquired = await self._acquire_lock(name, ttl, wait)
+        renewal = asyncio.get_running_loop().create_task(self._renew_forever(acquired, name, ttl))
+        try:
+            yield acquired
+            acquired.require_held()
+        finally:
+            renewal.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await renewal
+            if not acquired.lost:
+                with contextlib.suppress(Refused):  # the lock expires anyway
+                    await self._ask(ReleaseLock(self._tenant, name, acquired.number))
+
+    async def _acquire_lock(self, name: str, ttl: float, wait: float | None) -> AcquiredLock:
+        call = AcquireLock(self._tenant, name, self._holder(), ttl, uuid.uuid4().hex)
+        deadline = None if wait is None else read_boottime() + wait
+        while True:
+            sent = read_boottime()
+            try:
+                lock = await self._ask(call)
+            except Refused as refused:
+                if deadline is not None and read_boottime() + LOCK_RETRY_DELAY > deadline:
+                    raise Retryable(str(refused), code="locked", after=refused.retry_after) from None
+            else:
+                return AcquiredLock(lock.token or 0, sent + lock.expires_in)
+            await asyncio.sleep(LOCK_RETRY_DELAY)
+
+    async def _renew_forever(self, acquired: AcquiredLock, name: str, ttl: float) -> None:
+        call = RenewLock(self._tenant, name, self._holder(), ttl, acquired.number)
+        while not acquired.lost:
+            await asyncio.sleep(ttl / 3)
+            sent = read_boottime()
+            try:
+                lock = await self._ask(call)
+            except Refused as refused:
+                if refused.problem.status == 409:
+                    acquired.until = 0.0
+            else:
+                acquired.until = max(acquired.until, sent + lock.expires_in)

@@ -1,0 +1,161 @@
+"""Gives each isolated tenant and each named connection its own network rules and pools, and a tenant its folders."""
+
+import ipaddress
+from typing import NamedTuple
+
+import msgspec
+from yarl import URL
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.hosts import is_allowed_host, normalize_host
+from collect_node.schema.access import TenantPolicy
+from node.execution.host.roots import FolderRoots
+from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls
+from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
+from plugins.http.session import SessionPool
+from plugins.net import NetworkRules, Route, require_valid_host
+
+
+class TenantRules(NetworkRules):
+    """An address that is not public must be allowed for both the node and the tenant."""
+
+    def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
+        both = [
+            max(allowed, other, key=lambda network: network.prefixlen)
+            for allowed in node.allow
+            for other in map(ipaddress.ip_network, networks)
+            if allowed.overlaps(other)
+        ]
+        super().__init__(**{**node.arguments, "allow": both})
+        self._node, self._tenant = node, tenant
+
+    def check_address(self, host: str, address: str) -> None:
+        self._node.check_address(host, address)
+        if (reason := self.find_block_reason(address)) is not None:
+            remedy = explain_grant(self._tenant, "networks", address)
+            raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
+
+
+class AssignmentRules(TenantRules):
+    """At a site, even a public address must lie in one of the networks that its owner has listed."""
+
+    def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
+        super().__init__(node, tenant, networks)
+        self._networks = [ipaddress.ip_network(network) for network in networks]
+
+    def find_block_reason(self, address: str) -> str | None:
+        ip = ipaddress.ip_address(address.partition("%")[0])
+        is_listed = any(ip in network for network in self._networks)
+        return super().find_block_reason(address) or (None if is_listed else "not allowed at this site")
+
+    def find_proxy(self, host: str) -> str | None:
+        """A proxy looks up the address itself, so it is used only if all addresses are allowed."""
+        return super().find_proxy(host) if any(network.prefixlen == 0 for network in self._networks) else None
+
+
+class GrantedRules(NetworkRules):
+    """Allows every address except those that the node denies, and those at which clouds serve credentials."""
+
+    def find_block_reason(self, address: str) -> str | None:
+        reason = super().find_block_reason(address)
+        return reason if reason in ("denied", "a cloud metadata address") else None
+
+
+class ConnectionRules(NetworkRules):
+    """The rules for a plugin that uses a named connection. `usual`: the rules of the task.
+
+    Pools are kept by their rules, so no other task shares them.
+    """
+
+    def __init__(self, usual: NetworkRules, node: NetworkRules, connection: Connection) -> None:
+        super().__init__(**usual.arguments)
+        self.name, spec = connection.info.name, connection.spec
+        self._ssh = spec.ssh
+        self._usual, self._endpoints = usual, list_endpoints(spec)
+        self._servers, self._sign_in_urls = list_servers(spec), list_sign_in_urls(spec)
+        granted = connection.info.granted and node.arguments["connection_grants"]
+        self._own = GrantedRules(**node.arguments) if granted else usual
+        if spec.ssh or spec.tls:
+            from plugins.tunnel import Tunnel
+
+            self.route = Route(*list_servers(spec)[0], Tunnel(spec.ssh, self) if spec.ssh else None, spec.tls)
+
+    def _is_own_endpoint(self, host: str | None, port: int) -> bool:
+        return any(
+            own_port in (0, port) and (host is None or is_allowed_host(normalize_host(host, http=True), [own_host]))
+            for own_host, own_port in self._endpoints
+        )
+
+    def get_endpoint_rules(self, host: str | None, port: int) -> NetworkRules:
+        return self._own if self._is_own_endpoint(host, port) else self._usual
+
+    async def check_request(self, url: URL) -> None:
+        """Keep links and redirects from using the grant of the SSH server, or of other pages of the sign-in server."""
+        host, port = normalize_host(url.raw_host or "", http=True), url.port or 0
+        if (host, port) in self._servers or not self._is_own_endpoint(host, port):
+            return
+        is_sign_in = any((at.origin(), at.path) == (url.origin(), url.path) for at in map(URL, self._sign_in_urls))
+        if not is_sign_in and self._usual.find_proxy(host) is None:
+            await self._usual.check_host(host, port)
+
+    def check_address(self, host: str, address: str) -> None:
+        self._usual.check_address(host, address)
+
+    def check_tunnel_target(self, host: str, port: int) -> None:
+        self._require_own_endpoint(host, port)
+        super().check_tunnel_target(host, port)
+
+    async def check_host(self, host: str, port: int) -> list[str]:
+        self._require_own_endpoint(host, port)
+        if self._ssh is not None and (host, port) != (self._ssh.host, self._ssh.port):
+            raise Permanent(f"this plugin cannot use the SSH tunnel of the connection {self.name!r}", code="network")
+        return await self._own.check_host(host, port)
+
+    def _require_own_endpoint(self, host: str, port: int) -> None:
+        """Refuse all other hosts, even public ones, because a driver would send them the password."""
+        require_valid_host(host)
+        if not self._is_own_endpoint(host, port):
+            raise Permanent(
+                f"{host}:{port} is not a server of the connection {self.name!r}, so it gets no credentials; name all "
+                "members of a replica set in the URL of the connection, or add directConnection=true",
+                code="network",
+            )
+
+
+def build_tenant_roots(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
+    return FolderRoots(list_tenant_folders(tenant, policy, roots.folders), roots.private)
+
+
+class Sandbox(NamedTuple):
+    roots: FolderRoots
+    network: NetworkRules
+    web: SessionPool
+
+
+class Sandboxes:
+    """The sandboxes of one process. Rules apply when a connection opens, so each rule set needs its own connections."""
+
+    def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
+        self._roots, self._network = roots, network
+        self._sandboxes: dict[object, Sandbox] = {}
+
+    def ensure_sandbox(self, tenant: str, policy: TenantPolicy) -> Sandbox:
+        key = tenant, policy.roots, policy.networks
+        if key not in self._sandboxes:
+            rules = (AssignmentRules if tenant == UPSTREAM else TenantRules)(self._network, tenant, policy.networks)
+            self._sandboxes[key] = Sandbox(build_tenant_roots(tenant, policy, self._roots), rules, SessionPool(rules))
+        return self._sandboxes[key]
+
+    def ensure_connection_sandbox(self, usual: NetworkRules, connection: Connection) -> Sandbox:
+        """Return the sandbox of a connection in its present version. `usual`: the rules of the task."""
+        key = usual, msgspec.json.encode(connection)
+        if key not in self._sandboxes:
+            rules = ConnectionRules(usual, self._network, connection)
+            self._sandboxes[key] = Sandbox(self._roots, rules, SessionPool(rules))
+        return self._sandboxes[key]
+
+    async def close(self) -> None:
+        for sandbox in self._sandboxes.values():
+            await sandbox.web.close()
+            if sandbox.network.route.tunnel is not None:
+                sandbox.network.route.tunnel.close()

@@ -1,0 +1,134 @@
+"""Waits for the rate tokens and concurrency permits that tasks share. `node.services.resources` grants them."""
+
+import asyncio
+import contextlib
+import random
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.context import Budget, Permit
+from node.calls import Ask
+from node.clock import read_boottime
+from node.execution.host.plugin_calls import ListResources, ReadTargetLimits, RequestPermit, RequestTurn
+from node.execution.host.plugin_context import Unlimited
+from node.problems import Refused
+
+MAX_LATENESS = 0.03
+"""Seconds by which a shard may be late for its token. After that it asks again, so that requests do not bunch up."""
+RETRY_DELAY = 0.2
+RENEWAL_INTERVAL = 1.0
+"""Seconds between the renewals of a permit."""
+GRANT_TIMEOUT = 20.0
+"""Seconds to keep trying while no node grants tokens. Then the attempt fails, so that the task shows why."""
+
+
+def qualify_rate_key(tenant: str, key: str) -> str:
+    """Prefix the key with the tenant, because each tenant has its own keys."""
+    return key if tenant == "default" else f"{tenant}:{key}"
+
+
+def explain_missing_limit(key: str) -> str:
+    return f"the key {key!r} has no limit; an admin sets one with `collect config set concurrency.{key} '{{max = 4}}'`"
+
+
+class SharedRate:
+    """A `Budget`. `own`: the shard's own limit, which also applies.
+
+    `rate`: the task's rate. It is shared if the settings have no rate for the key.
+    """
+
+    def __init__(self, ask: Ask, key: str, own: Budget, rate: float | None = None) -> None:
+        self._ask, self._key, self._shard_budget, self._rate = ask, key, own, rate
+        self._round_trip = 0.0
+        """The shortest round trip so far. A distant node is always late by this much, so its turns stay spaced."""
+        self.refusal: Refused | None = None
+        """Why the last request for turns was refused."""
+
+    async def take(self, amount: float = 1) -> None:
+        await self._shard_budget.take(amount)
+        await self._retry_until_granted(lambda: self._request_token(amount))
+
+    @contextlib.asynccontextmanager
+    async def acquire_permit(self) -> AsyncIterator[Permit]:
+        """Acquire a permit and a token. The token comes last, because waiting after it would bunch up requests."""
+        await self._shard_budget.take(1)
+        limited, rated = await self._ask(ReadTargetLimits(self._key))
+        if not (limited or rated or self._rate):
+            raise Retryable(explain_missing_limit(self._key), code="rate")
+        async with self._hold_permit() if limited else contextlib.nullcontext(Permit()) as permit:
+            if rated or self._rate:
+                await self._retry_until_granted(lambda: self._request_token(1))
+            yield permit
+
+    async def claim_permit(self, request: str) -> None:
+        """Wait for a permit. The caller must renew and release it."""
+        await self._retry_until_granted(lambda: self._ask(RequestPermit(self._key, request, "claim")))
+
+    @contextlib.asynccontextmanager
+    async def _hold_permit(self) -> AsyncIterator[Permit]:
+        request, permit, renewal = uuid.uuid4().hex, Permit(), None
+        try:
+            await self.claim_permit(request)
+            renewal = asyncio.create_task(self._renew_permit_forever(request))
+            yield permit
+        finally:
+            if renewal is not None:
+                renewal.cancel()
+            await self._send_permit_update(RequestPermit(self._key, request, "release", permit.outcome))
+
+    async def _renew_permit_forever(self, request: str) -> None:
+        while not _is_current_task_cancelled():  # on Python 3.11 a call can swallow the cancel
+            await asyncio.sleep(RENEWAL_INTERVAL)
+            await self._send_permit_update(RequestPermit(self._key, request, "renew"))
+
+    async def _send_permit_update(self, call: RequestPermit) -> None:
+        """Renew or release a permit. If the message is lost, the permit simply expires."""
+        with contextlib.suppress(Refused, TimeoutError):
+            async with asyncio.timeout(RENEWAL_INTERVAL):
+                await self._ask(call)
+
+    async def _retry_until_granted(self, attempt: Callable[[], Awaitable[bool]]) -> None:
+        answered = read_boottime()
+        while True:
+            try:
+                if await attempt():
+                    return
+                answered, self.refusal = read_boottime(), None
+            except Refused as refused:
+                self.refusal = refused
+                if read_boottime() > answered + GRANT_TIMEOUT:
+                    raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
+                await asyncio.sleep(RETRY_DELAY)
+
+    async def _request_token(self, amount: float) -> bool:
+        sent_at, round_trip = read_boottime(), self._round_trip
+        granted, wait, interval = await self._ask(RequestTurn(self._key, amount, self._rate))
+        elapsed = read_boottime() - sent_at
+        self._round_trip = min(round_trip or elapsed, elapsed)
+        await asyncio.sleep(wait if granted else wait * (0.5 + random.random()))  # so no shard is always first
+        return bool(granted and read_boottime() <= sent_at + round_trip + wait + max(MAX_LATENESS, interval / 2))
+
+
+def _is_current_task_cancelled() -> bool:
+    """Check the current task. Do not keep it in its own coroutine: only a garbage collection, a stall, frees it."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
+class TenantResources(msgspec.Struct, frozen=True):
+    """See `collect_node.plugin.context.Resources`."""
+
+    ask: Ask
+    tenant: str
+
+    def allocate(self, key: str) -> contextlib.AbstractAsyncContextManager[Permit]:
+        if ":" in key:  # it would name the key of another tenant
+            raise Permanent(f"the key {key!r} has a colon; leave out the tenant", code="rate")
+        return SharedRate(self.ask, qualify_rate_key(self.tenant, key), Unlimited()).acquire_permit()
+
+    async def status(self) -> list[dict[str, Any]]:
+        return list(msgspec.to_builtins(await self.ask(ListResources(self.tenant))))

@@ -1,0 +1,18 @@
+"""The kinds of job that a node carries out.
+
+    job                carries out one job; turns exceptions into error codes
+    bundle             runs many small jobs of one shape, without a pipeline for each
+    trial              reads the first records of a source, without a sink
+    inspection         looks at the streams of a source and at their destinations, before a copy
+    diff_job           plans the comparison of a task's source with its sinks, and runs its shards; it imports pyarrow
+    diff_subject, diff_rows, diff_recheck
+                       the state of the compared task; both sides of a stream; which differences last, and their repair
+    steps              runs SQL and programs after a run was published
+    sink_server        runs a sink for a job on another node
+    receiver           writes what a site delivers to the real sink
+    probe              tests a connection
+    repair_risk        decides whether a repair could destroy data
+    planning           plans a run: its streams and their shards
+
+Within `node.execution`, it may import `host` and `pipeline`.
+"""

@@ -1,0 +1,281 @@
+"""Runs the members of a bundle one after the other, without a pipeline for each.
+
+A member is ordinary if its sink holds nothing of it yet, its source gives at most one batch, and no record is rejected
+or dropped. Such a job needs no checkpoints, no progress reports and no dead letters. Its plugins see the same calls as
+in a pipeline, but the source ends before the sink gets the batch.
+
+Any other member is abandoned before its commit and restarts as a separate job. That is as safe as a crash at the same
+point. It costs a second read of the source, so sources that cannot be read again never run here.
+
+A process runs one bundle at a time: interleaved bundles would all end late, in many small reports. So no member may
+wait. If a member waits, is slow, or is not ordinary, its bundle is dissolved: that member and all later ones leave it.
+
+Invariant: each member is named in exactly one `BundleProgress`, as done or as left.
+"""
+
+import asyncio
+import functools
+import math
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Sink, Source
+from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.execution.host.loop import JobControl, StopReason
+from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.records import close_stream, to_json_batch
+from node.execution.jobs.job import build_failure_fields
+from node.execution.pipeline.empty_input import replaces_rows
+from node.execution.pipeline.sink_check import SinkConflict, verify_sink
+from node.spec.effective import SpecShape
+
+_EMPTY_BATCH = Batch("", [], None, None)
+
+
+def can_skip_pipeline(plugins: JobPlugins, host: PluginHost) -> bool:
+    """Check whether a job of this shape can run without a pipeline."""
+    acknowledges = host.registry.get_source(plugins.source).acknowledge is not Source.acknowledge
+    return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
+
+
+class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """Progress of the members of the bundle with this number.
+
+    `done`: members that succeeded, in `seconds` altogether. `left`: members that left the bundle, each with its last
+    report, or with None if it must start as a separate job. `last`: no further member will succeed. `slow`: the bundle
+    ended because a member waited or took too long.
+    """
+
+    number: int
+    done: list[tuple[JobCounts, list[JobKey]]] = []
+    seconds: float = 0.0
+    left: dict[JobKey, JobReport | None] = {}
+    last: bool = False
+    slow: bool = False
+
+    def remove_from_members(self, members: set[JobKey]) -> None:
+        members.difference_update(self.left, *[keys for _, keys in self.done])
+
+
+class BundleRun:
+    """`waiting`: the specs of the members that have not begun. `current`: the running one. `control` interrupts it."""
+
+    def __init__(self, number: int, bundle: JobBundle, host: PluginHost) -> None:
+        """Raise CollectError if the first member cannot run here."""
+        self.number, self.tenant, self._host = number, bundle.first.tenant, host
+        self.waiting = dict(bundle.specs)
+        self.current: JobKey | None = None
+        self.control = JobControl()
+        self.plugins = plugins = JobPlugins(bundle.first, host)
+        self._source_class = host.registry.get_source(plugins.source)
+        self._shape = SpecShape(bundle.first.spec, self._source_class)
+        self._sink_class, self._sink_setup = plugins.prepare_sink(0)
+        self._source_setup = plugins.prepare_source()[1]
+        self._sink_context = plugins.build_sink_context(0)
+        self._collect_context = plugins.build_collect_context(self._source_class, None)
+        self._run_summary = plugins.build_summary(0, ("0",), 0)
+        self._committed = _EMPTY_BATCH
+        self._turn_started = self._host.monotonic()
+        self._replaces_rows = replaces_rows(plugins, 0) and self._sink_class.read_content is not Sink.read_content
+        self._done = defaultdict[tuple[int, int], list[JobKey]](list)
+        self._left: list[JobKey] = []
+
+    def take_progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
+        """Return the progress since the previous call. With `last`, all members that have not started leave."""
+        done = [(JobCounts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
+        left = self._left
+        self._left = []
+        self._done.clear()
+        if last:
+            left += self.waiting
+            self.waiting.clear()
+        seconds = self._host.monotonic() - self._turn_started
+        return BundleProgress(self.number, done, seconds, dict.fromkeys(left), last, slow)
+
+    def measure_mean_seconds(self) -> float:
+        """Return the mean time per member in this turn."""
+        return (self._host.monotonic() - self._turn_started) / max(1, sum(map(len, self._done.values())))
+
+    async def run_turn(self) -> JobReport | None:
+        """Run members until the turn is over. Members of another shape leave.
+
+        A member that is interrupted, fails or is not ordinary ends the turn and stays `current`. The result is then its
+        last report, or None if it must start again.
+        """
+        self._turn_started, is_over = self._host.monotonic(), self._host.turn.is_over
+        for key in list(self.waiting):
+            parsed = self._shape.parse_source(self.waiting.pop(key))
+            if parsed is None:
+                self._left.append(key)
+                continue
+            source, options = parsed
+            final_report = await self._run_member(key, str(source.get("stream", "")), options)
+            if self.current is not None or is_over():
+                return final_report
+        return None
+
+    async def _run_member(self, key: JobKey, stream: str, options: Any) -> JobReport | None:
+        self.current = self.plugins.key = key
+        self._committed, control = _EMPTY_BATCH, self.control
+        try:
+            if not await self._collect_member(key.task, stream, options):
+                return None
+            if control.stop_reason is StopReason.STOP:
+                return self._build_final_report(key, state="stopped")
+            records = len(self._committed.records)
+            await self._publish_member(key.task, records)
+        except asyncio.CancelledError:
+            if not control.absorb_cancellation():
+                raise
+            return None
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
+            step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+            return self._build_final_report(key, **build_failure_fields(error, step, self.plugins, self._host))
+        if control.stop_reason is not None:
+            return self._build_final_report(key, state="done")
+        self._done[records, self._committed.bytes].append(key)
+        self.current, control.shielded = None, False
+        return None
+
+    async def _collect_member(self, task: str, stream: str, options: Any) -> bool:
+        """Write the records to the sink. False if the member is not ordinary."""
+        sink = self._sink_class()
+        await sink.initialize(self._sink_setup)
+        try:
+            if sink.verifiable:
+                await verify_sink(self.plugins, 0, sink, task=task)
+            if (await sink.open(replace(self._sink_context, task=task, stream=stream))).position is not None:
+                return False
+            batch = await self._read_source(task, options)
+            if batch is None or self.control.stop_reason is not None:
+                return False
+            if self._replaces_rows and len(batch.records) <= 1:  # it may be an empty input or an error document
+                return False
+            if batch is not _EMPTY_BATCH:
+                is_ready = sink.typed or not batch.schema.fields  # each call here counts, for empty tasks
+                await sink.write(batch if is_ready else to_json_batch(batch, self.plugins.count_changed_values))
+                if self.plugins.take_notices() is not None:
+                    return False
+                self.control.shielded = True
+                await sink.commit(None, Checkpoint(batch.end))
+                self._committed = batch
+        except (RecordError, RecordsRefused, PositionMoved, SinkConflict):
+            return False
+        finally:
+            self.control.shielded = True
+            try:
+                await sink.shutdown()
+            except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
+                self._host.log("a sink failed to close", error=type(error).__name__, task=task)
+        return True
+
+    async def _read_source(self, task: str, options: Any) -> Batch | None:
+        """Read the only batch of the source. Returns None if the source needs a pipeline."""
+        context = replace(self._collect_context, request=replace(self._collect_context.request, task=task))
+        try:
+            source = self._source_class()
+            await source.initialize(replace(self._source_setup, options=options))
+            try:
+                read = functools.partial(_read_single_batch, source.collect(context))
+                return await self.control.wait_interruptibly(read)
+            finally:
+                await source.shutdown()
+        except (Exception, SystemExit):  # noqa: BLE001 -- a pipeline commits what came before the error
+            return None
+
+    async def _publish_member(self, task: str, records: int) -> None:
+        sink = self._sink_class()
+        await sink.initialize(self._sink_setup)
+        try:
+            await sink.publish(replace(self._run_summary, task=task, records=records))
+        finally:
+            await sink.shutdown()
+
+    def _build_final_report(self, key: JobKey, **fields: Any) -> JobReport:
+        batch = self._committed
+        counts = JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes)
+        return JobReport(key=key, token=self.plugins.job.token, position=batch.end, counts=counts, **fields)
+
+
+async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:
+    first = _EMPTY_BATCH
+    async for batch in stream:
+        valid = type(batch.records) is list and type(batch.bytes) is int and batch.end is not None
+        if first is not _EMPTY_BATCH or batch.rejected or batch.dropped or not valid:
+            await close_stream(stream)
+            return None
+        first = batch
+    return first
+
+
+class BundleQueue:
+    """`schedule(run, tenant)`: arranges a call of `run_bundle`. `slow`: seconds above which a member is slow."""
+
+    def __init__(
+        self,
+        host: PluginHost,
+        *,
+        emit: Callable[[BundleProgress], None],
+        schedule: Callable[[BundleRun, str], None],
+        slow: float = math.inf,
+    ) -> None:
+        self._host, self._emit, self._schedule, self._slow_seconds = host, emit, schedule, slow
+        self._queue: list[BundleRun] = []
+        self._dissolved: list[BundleRun] = []
+        """Dissolved bundles whose current member has not ended yet."""
+
+    def start_bundle(self, number: int, bundle: JobBundle) -> None:
+        try:
+            run = BundleRun(number, bundle, self._host)
+        except Exception:  # noqa: BLE001 -- each job meets the same error, and reports it
+            self._emit(BundleProgress(number, left=dict.fromkeys(bundle.specs), last=True))
+            return
+        self._queue.append(run)
+        if len(self._queue) == 1:
+            self._schedule(run, run.tenant)
+
+    def stop_member(self, key: JobKey, reason: StopReason) -> None:
+        """Remove a member from its bundle. Unknown keys are ignored."""
+        for run in (*self._queue, *self._dissolved):
+            if key == run.current:
+                self._dissolve_bundle(run)
+                run.control.request_stop(reason)
+            elif run.waiting.pop(key, None) is not None:
+                self._emit(BundleProgress(run.number, left={key: None}))
+
+    async def run_bundle(self, run: BundleRun) -> None:
+        """Report after each turn, so that a cancel rarely arrives for a member that has already succeeded."""
+        run.control.attach_task()
+        while run.waiting:
+            watch = asyncio.get_running_loop().call_soon(lambda: self._dissolve_bundle(run, slow=True))
+            final_report = await run.run_turn()
+            watch.cancel()
+            if run.current is not None:
+                self._dissolve_bundle(run)
+                self._dissolved.remove(run)
+                self._emit(BundleProgress(run.number, left={run.current: final_report}))
+            elif run.measure_mean_seconds() > self._slow_seconds:
+                self._dissolve_bundle(run, slow=True)
+            elif run.waiting:
+                self._emit(run.take_progress())
+                await self._host.turn.yield_turn()
+        self._dissolve_bundle(run)
+
+    def _dissolve_bundle(self, run: BundleRun, *, slow: bool = False) -> None:
+        """End the first bundle, and start the next. A member that waits for its source is interrupted."""
+        if run not in self._queue:
+            return
+        self._queue.remove(run)
+        if self._queue:
+            self._queue.sort(key=lambda other: other.tenant == run.tenant)  # tenants take turns
+            self._schedule(self._queue[0], self._queue[0].tenant)
+        if run.current is not None:
+            self._dissolved.append(run)
+            run.control.request_stop(StopReason.DRAIN)
+        self._emit(run.take_progress(last=True, slow=slow))

@@ -1,0 +1,250 @@
+"""Plans a comparison, and runs one of its shards. What cannot be compared is part of the result, and not a failure.
+
+The plan has shards for each stream and sink: ranges of the key if it is an integer, and otherwise a single one. The
+position of a finished shard is its result, a `StreamDiff`. An interrupted shard starts again.
+"""
+
+import contextlib
+import itertools
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import CollectError, Permanent, ShardPlan
+from collect_node.plugin.copies import RowSelection
+from collect_node.plurals import format_count
+from collect_node.schema.diff import RowDifference, StreamDiff
+from collect_node.schema.losses import Loss
+from node.core.protocol.jobs import JobCounts, JobReport
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.secrets import mask_record
+from node.execution.jobs.diff_recheck import RowChecker, count_kinds, identify_row
+from node.execution.jobs.diff_rows import StreamRows
+from node.execution.jobs.diff_subject import Subject
+from node.execution.jobs.planning import collects_several_streams
+from node.execution.jobs.repair_risk import find_repair_loss
+from node.spec import streams
+from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable
+from plugins.diff import results
+from plugins.diff.comparison import MAX_KEPT_KEYS
+from state.facts import make_shard_key, split_shard_key
+
+RESULT_BYTES, MIN_SHARD_BYTES, MAX_SHARD_BYTES = 3 << 20, 1 << 10, 400 << 10
+"""The keys in the results of all shards, and of one. Each replica stores them, and they must fit into a message."""
+MAX_PASSES = 3
+"""How often a shard is compared without any repair, if it has more candidates than can be checked at once."""
+RESTORED_ROWS = (
+    "the repair has written missing rows again, including any that were erased or had expired; if you have erased "
+    "some, delete them in the source and repeat `collect task erase`"
+)
+
+
+class DiffJob:
+    """One job of a companion. `describe_error` takes an error and its step, and returns a text without secrets."""
+
+    def __init__(
+        self, plugins: JobPlugins, emit: Callable[[JobReport], None], describe_error: Callable[[Exception, str], str]
+    ) -> None:
+        self._plugins, self._job, self._emit, self._describe_error = plugins, plugins.job, emit, describe_error
+        self._rows: StreamRows | None = None
+        self._read, self._reported_at, self._is_counting = 0, time.monotonic(), True
+
+    @property
+    def step(self) -> str:
+        """The plugin that has failed, for error messages."""
+        return self._rows.step if self._rows else ""
+
+    async def run(self) -> dict[str, Any]:
+        """Return the fields of the job's last report."""
+        if self._job.key.kind == "plan":
+            return {"state": "planned", "plans": await self._plan_shards()}
+        if self._job.plan is None:
+            return {"state": "done"}
+        name, part = split_shard_key(self._job.key.shard)
+        result, subject = StreamDiff(name=name, sink=int(part.partition("-")[0])), Subject(self._plugins, name)
+        await subject.refresh()
+        try:
+            async with self._open_stream(subject, name, result.sink) as rows:
+                await self._compare_shard(subject, rows, self._job.plan, result)
+        except Permanent as error:
+            result.error = self._describe_error(error, self.step)
+        findings = {DIFFERENT: result.remaining, REPAIRED: result.repaired, NOT_COMPARED: int(bool(result.error))}
+        changed = {f"{name}: {cause}": (count, "", False) for cause, count in findings.items() if count}
+        position = mask_record(msgspec.to_builtins(result), self._plugins.secret_values)
+        return {"state": "done", "position": position, "counts": JobCounts(read=self._read, changed=changed)}
+
+    def _count_rows(self, count: int) -> None:
+        self._read += count * self._is_counting
+        if self._job.plan is not None and time.monotonic() - self._reported_at >= 1:
+            job, self._reported_at = self._job, time.monotonic()
+            counts = JobCounts(read=self._read)
+            self._emit(JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, counts=counts))
+
+    @contextlib.asynccontextmanager
+    async def _open_stream(self, subject: Subject, name: str, index: int) -> AsyncIterator[StreamRows]:
+        task, self._rows = subject.task, None
+        if not subject.build_plugins().captures_changes:
+            state = task.streams.get(name)
+            if not (state and state.published if name else task.copied_at is not None):
+                raise Permanent("no run has copied it yet", code="not-comparable")
+        elif self._job.plan is not None:
+            await subject.require_live_table()
+        async with contextlib.AsyncExitStack() as stack:
+            self._rows = StreamRows(subject, name, index, self._count_rows)
+            await self._rows.open(stack)
+            yield self._rows
+
+    # ---- the plan
+
+    async def _plan_shards(self) -> tuple[ShardPlan, ...]:
+        """The `end` of a shard has its range of the key, and the bytes that its keys may take in its result."""
+        subject = Subject(self._plugins)
+        await subject.refresh()
+        plugins, parts = subject.build_plugins(), list[tuple[str, int | None, int | None]]()
+        if reason := explain_incomparable(plugins.registry.get_source(plugins.source)):
+            raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
+        for name, index in itertools.product(await self._list_streams(subject), range(len(plugins.spec.sink))):
+            cuts = []
+            with contextlib.suppress(CollectError):  # its shard reports the error
+                async with self._open_stream(subject, name, index) as rows:
+                    cuts = await rows.split_key(self._job.hints.get("shards", 1))
+            ranges = enumerate(itertools.pairwise([None, *cuts, None]))
+            parts += [(make_shard_key(name, f"{index}-{number}"), low, high) for number, (low, high) in ranges]
+        size = max(MIN_SHARD_BYTES, min(MAX_SHARD_BYTES, RESULT_BYTES // max(1, len(parts))))
+        return tuple(ShardPlan(key=key, end={"above": low, "up_to": high, "bytes": size}) for key, low, high in parts)
+
+    async def _list_streams(self, subject: Subject) -> list[str]:
+        plugins, patterns = subject.build_plugins(), subject.comparison.streams
+        source = await plugins.create_source()
+        try:
+            is_single = not (plugins.captures_changes or collects_several_streams(plugins, source))
+            names = [""] if is_single else await source.list_streams()
+        finally:
+            await source.shutdown()
+        label = streams.get_stream_label(plugins.spec.source, type(source))
+        names = [name for name in names if not streams.merge_stream_rules(plugins.spec, name).skip]
+        for pattern in patterns:
+            if not any(streams.matches_stream(pattern, name or label) for name in names):
+                known = ", ".join(name or label for name in names[:50]) or "only one, so leave out --stream"
+                raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
+        if not names:
+            raise Permanent("the source has no stream to compare", code="no-stream")
+        return [name for name in names if any(streams.matches_stream(at, name or label) for at in patterns or "*")]
+
+    # ---- one shard
+
+    async def _compare_shard(self, subject: Subject, rows: StreamRows, shard: ShardPlan, result: StreamDiff) -> None:
+        part, size = RowSelection(above=shard.end["above"], up_to=shard.end["up_to"]), shard.end["bytes"]
+        if subject.comparison.quick:
+            result.rows, result.sink_rows = await rows.count_sides(part)
+            if result.rows == result.sink_rows and not rows.rejected[0]:
+                return
+            self._is_counting = not self._read
+        checker, passes = RowChecker(subject, rows, part), 0
+        while (progress := await self._run_pass(subject, rows, checker, result, size)) is not None:
+            if (passes := passes + (not progress)) >= MAX_PASSES:
+                raise Permanent("too many rows kept changing; try again when the source is less busy", code="busy")
+        result.newer, result.rejected = checker.newer, checker.rejected[0]
+        result.notes += _explain_result(subject, rows, result, checker.rejected[1])
+
+    async def _run_pass(
+        self, subject: Subject, rows: StreamRows, checker: RowChecker, result: StreamDiff, size: int
+    ) -> int | None:
+        """Compare the shard, and add to the result. Returns None if that is final, and otherwise the repaired rows."""
+        first, self._is_counting = await checker.compare_shard(), False
+        confirmed, unsettled = await checker.confirm_differences(first.differences)
+        remaining, wants_repair = confirmed, subject.comparison.repair and bool(confirmed)
+        if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
+            result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
+        if wants_repair and result.losses:
+            result.notes.append("not repaired, because that would destroy data and was not confirmed")
+        elif wants_repair and not rows.copy.repair_obstacle:
+            try:
+                remaining = await checker.repair_differences(confirmed)
+            except Permanent as error:
+                result.notes.append(f"not repaired: {self._describe_error(error, self.step)}")
+        elif wants_repair:
+            result.notes.append(f"not repaired: {rows.copy.repair_obstacle}")
+        left = {identify_row(difference) for difference in remaining}
+        repaired = [difference for difference in confirmed if identify_row(difference) not in left]
+        _add_differences(result, repaired, size, repaired=True)
+        if not subject.task.is_command and any(difference.kind == "missing" for difference in repaired):
+            result.notes.append(RESTORED_ROWS)
+        unlisted = Counter[str](first.counts) - count_kinds(first.differences)
+        if unlisted and (repaired or len(confirmed) < len(first.differences) / 2):
+            return len(repaired)
+        _add_differences(result, [at for at in confirmed if identify_row(at) in left], size, repaired=False)
+        _add_counts(result, unlisted)
+        _add_uncounted_rows(result, first, unsettled, size)
+        result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
+        if first.missing_columns and await checker.lacks_columns():
+            result.changed = max(result.changed, result.repaired + 1, first.source_rows - result.missing)
+            result.columns |= dict.fromkeys(first.missing_columns, result.changed)
+            result.notes.append(f"the sink has no column {', '.join(first.missing_columns)}")
+        return None
+
+
+async def _list_repair_losses(
+    subject: Subject, rows: StreamRows, name: str, index: int, compared: results.ComparisonResult
+) -> list[Loss]:
+    differences = StreamDiff(name=name, sink=index, rows=compared.source_rows)
+    _add_counts(differences, Counter[str](compared.counts))
+    if rows.copy.is_shared:  # its extra rows are never deleted
+        differences.extra = 0
+    loss = await find_repair_loss(rows.plugins, subject.task, differences)
+    return [loss] if loss else []
+
+
+def _add_uncounted_rows(
+    result: StreamDiff, first: results.ComparisonResult, unsettled: Sequence[results.RowDifference], size: int
+) -> None:
+    """Note the rows that are neither equal nor differences, with some of their keys."""
+    result.rows, result.sink_rows, result.unsettled = first.source_rows, first.stored_rows, len(unsettled)
+    result.kept, result.superseded = first.kept, first.superseded
+    rows = [RowDifference(kind="kept", key=key) for key in first.kept_keys]
+    rows += [RowDifference(kind="unsettled", key=at.key, columns=[*at.columns]) for at in unsettled[:MAX_KEPT_KEYS]]
+    result.examples = [row for row in rows if len(msgspec.json.encode(row)) * len(rows) <= size]
+
+
+def _add_counts(result: StreamDiff, kinds: Counter[str]) -> None:
+    result.missing, result.changed = result.missing + kinds["missing"], result.changed + kinds["changed"]
+    result.extra += kinds["extra"] + kinds["duplicate"]
+    result.truncated = result.missing + result.changed + result.extra > len(result.differences)
+
+
+def _add_differences(
+    result: StreamDiff, differences: Sequence[results.RowDifference], size: int, *, repaired: bool
+) -> None:
+    """Count the differences, and list them for as long as the list is smaller than `size` bytes."""
+    size -= len(msgspec.json.encode(result.differences))
+    for difference in differences:
+        row = RowDifference(kind=difference.kind, key=difference.key, columns=[*difference.columns], repaired=repaired)
+        if (size := size - len(msgspec.json.encode(row))) < 0:
+            break
+        result.differences.append(row)
+    result.columns = dict(Counter(result.columns) + Counter(name for at in differences for name in at.columns))
+    result.repaired += len(differences) * repaired
+    _add_counts(result, count_kinds(differences))
+
+
+def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, rejection: str) -> Iterator[str]:
+    task, spec = subject.task, rows.plugins.spec
+    if result.rejected:
+        yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
+    names = {"", result.name, rows.context.stream} if result.name else task.dead_letters
+    if result.remaining and (letters := sum(task.dead_letters.get(name, 0) for name in names)):
+        yield f"it has {format_count(letters, 'dead letter')}, which may explain differences; see `collect task errors`"
+    if result.remaining > result.rejected and spec.incremental is None:
+        if not rows.plugins.captures_changes:
+            when = f" ({task.copied_at[:19]}Z)" if task.copied_at else ""
+            yield f"changes of the source since the last copy{when} count as differences"
+        elif not subject.can_catch_up:
+            state = "failing" if task.state == "scheduled" else task.state
+            yield f"the task is {state}, so changes that it has not applied yet count as differences"
+    if result.newer and spec.incremental is not None and spec.incremental.start is not None:
+        yield "the rows below incremental.start are counted among the newer ones"
+    if result.kept:
+        yield "the task never deletes, so the rows that only the sink has are not counted as differences"

@@ -1,0 +1,219 @@
+"""Tells the rows that differ from those that are only on their way to the sink, and repairs them.
+
+The first reading of both sides yields candidates. A candidate is dropped as soon as a later reading finds it equal. It
+counts only if it differs in the same way before and after the task has caught up, and in all readings between. Several
+readings are needed, because a value that changes back and forth may look the same twice. Several catch-ups are needed,
+because the copy changes only when the task commits, and may hold a value that the source had between two readings.
+
+A row that keeps changing in the source is never the same on both sides. It counts if a column differs in every reading,
+and has stayed the same on one side: then the copy does not follow it. Otherwise the row is reported as unsettled.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Record, ordering
+from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.values import to_json_value
+from node.execution.jobs.diff_rows import StreamRows
+from node.execution.jobs.diff_subject import Subject
+from plugins.diff.comparison import compare_batches
+from plugins.diff.repair import repair_rows
+from plugins.diff.results import ComparisonResult, RowDifference
+
+MAX_SOUGHT_KEYS = 5000
+"""More candidates are checked by reading their whole shard again."""
+MAX_SAMPLED_KEYS, SAMPLES, SAMPLE_SECONDS = 1000, 10, 0.1
+"""Up to this many candidates are read so often around each catch-up, with this pause."""
+CATCH_UPS = 3
+"""How many catch-ups a candidate must outlast unchanged, if it can be read cheaply."""
+ROUNDS = 3
+"""How often a candidate that has changed is watched again, before it counts as unsettled."""
+REPAIRED_KEYS = 5000
+"""The rows of one atomic repair."""
+
+
+def identify_row(difference: RowDifference) -> bytes:
+    return to_json(difference.key)
+
+
+def _group_by_row(differences: Iterable[RowDifference]) -> dict[bytes, list[RowDifference]]:
+    """A row has several differences if it has duplicates."""
+    rows: dict[bytes, list[RowDifference]] = {}
+    for difference in differences:
+        rows.setdefault(identify_row(difference), []).append(difference)
+    return rows
+
+
+def _select_keys(differences: Iterable[RowDifference]) -> RowSelection:
+    return RowSelection(keys=[*{identify_row(at): [*at.key.values()] for at in differences}.values()])
+
+
+def _describe_state(differences: Sequence[RowDifference]) -> list[tuple[str, str]]:
+    """A row that is missing stays so, whatever its values are."""
+    return sorted((at.kind, at.digest if at.kind == "changed" else "") for at in differences)
+
+
+@dataclass
+class _Candidate:
+    """`stale`: each column that has differed in every reading, with a side on which it has always had this hash."""
+
+    differences: list[RowDifference]
+    stale: set[tuple[str, int, int]]
+    has_changed: bool = False
+
+
+def _list_hashes(row: RowDifference) -> set[tuple[str, int, int]]:
+    return {(name, *side) for name, pair in zip(row.columns, row.hashes, strict=True) for side in enumerate(pair)}
+
+
+class RowChecker:
+    """Compares one shard. `newer`: the differences that its last whole reading has left out, as beyond the cursor."""
+
+    def __init__(self, subject: Subject, rows: StreamRows, part: RowSelection) -> None:
+        self._subject, self._rows, self._part = subject, rows, part
+        self.newer, self.rejected = 0, (0, "")
+        self._source_rows = 0
+
+    async def compare_shard(self) -> ComparisonResult:
+        """Read both sides once."""
+        result, self.newer = await self._compare_rows(self._part)
+        self._source_rows = result.source_rows
+        return result
+
+    async def _compare_sides(self, selection: RowSelection, source: AsyncIterator[Batch]) -> ComparisonResult:
+        rows = self._rows
+        stored = rows.read_sink(selection)
+        return await compare_batches(source, stored, rows.copy, rows.key, selection=selection, ignored=rows.ignored)
+
+    def _narrow_selection(self, differences: Sequence[RowDifference]) -> RowSelection:
+        return _select_keys(differences) if self._rows.key and len(differences) <= MAX_SOUGHT_KEYS else self._part
+
+    async def _compare_rows(self, selection: RowSelection) -> tuple[ComparisonResult, int]:
+        """Compare the selected rows, and count the differences that are left out because they are beyond the cursor."""
+        await self._subject.refresh()  # first, so that the copy has at least what the cursor says
+        result, newer = await self._compare_sides(selection, self._rows.read_source(selection)), 0
+        self.rejected = self._rows.rejected if selection is self._part else self.rejected
+        for is_wide in (False, True):
+            pending = result.counts.get("missing", 0) + result.counts.get("changed", 0)
+            if not pending or (is_wide and not newer) or not (keeps := self._build_cursor_filter(is_wide=is_wide)):
+                break
+            narrowed = self._narrow_selection(result.differences)
+            old = await self._compare_sides(narrowed, self._rows.read_source(narrowed, keeps))
+            counts = {
+                kind: (old if kind in ("missing", "changed") else result).counts.get(kind, 0) for kind in result.counts
+            }
+            differences = [at for at in old.differences if at.kind in ("missing", "changed")]
+            differences += [at for at in result.differences if at.kind not in ("missing", "changed")]
+            newer += max(0, pending - counts.get("missing", 0) - counts.get("changed", 0))
+            result = replace(result, counts=counts, differences=differences, columns=old.columns)
+        return result, newer
+
+    def _build_cursor_filter(self, *, is_wide: bool) -> Callable[[Record], bool] | None:
+        """Select the rows that an incremental task has collected.
+
+        `is_wide`: the table is in use, so also leave out the rows that may have come late: those within `lag`, and
+        those in the same second or on the same day as the cursor, if the field is no more precise.
+        """
+        task, section = self._subject.task, self._rows.plugins.spec.incremental
+        state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
+        if section is None:
+            return None
+        cursor = state.cursor if state else task.cursor
+        if is_wide:
+            key = ordering.to_sort_key(cursor)
+            is_coarse = key is not None and key[0] == ordering.INSTANT and key[1] % 10**9 == 0
+            if key is None or not (section.lag or is_coarse):
+                return None
+            cursor = ordering.move_back(cursor, float(section.lag)) if section.lag else cursor
+        is_newer = ordering.build_cursor_filter(cursor, inclusive=is_wide)
+        is_wanted = ordering.build_cursor_filter(section.start, inclusive=True)
+
+        def keeps(record: Record) -> bool:
+            value = to_json_value(ordering.get_field(record, section.field))
+            return value is None or (not is_newer(value) and is_wanted(value) is not False)
+
+        return keeps
+
+    async def confirm_differences(
+        self, differences: Sequence[RowDifference]
+    ) -> tuple[list[RowDifference], list[RowDifference]]:
+        """Return the differences that last, and the rows that kept changing on both sides."""
+        pending = {row: _Candidate(at, _list_hashes(at[0])) for row, at in _group_by_row(differences).items()}
+        confirmed, unsettled = list[RowDifference](), list[RowDifference]()
+        for _ in range(ROUNDS):
+            await self._watch_candidates(pending)
+            for row in [row for row, candidate in pending.items() if not candidate.has_changed]:
+                confirmed += pending.pop(row).differences
+        for candidate in pending.values():
+            stale = tuple(sorted({name for name, _, _ in candidate.stale}))
+            for difference in candidate.differences:
+                if difference.kind == "changed" and stale:
+                    confirmed.append(replace(difference, columns=stale, hashes=()))
+                else:  # no change of the source explains a duplicate
+                    (confirmed if difference.kind == "duplicate" else unsettled).append(difference)
+        return confirmed, unsettled
+
+    async def _watch_candidates(self, pending: dict[bytes, _Candidate]) -> None:
+        """Read the candidates before and after a catch-up. Drops those that are equal, and marks those that change."""
+        rows, began, samples, is_busy = self._rows, time.time(), 0, False
+        for candidate in pending.values():
+            candidate.has_changed = False
+        while pending:
+            is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
+            repeats = rows.plugins.captures_changes and not all(at.has_changed for at in pending.values())
+            cheap_samples = SAMPLES * (CATCH_UPS if repeats else 1)
+            if samples >= (cheap_samples if is_cheap else 1 + 3 * is_busy):
+                return
+            if rows.plugins.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
+                is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
+                await self._subject.catch_up(time.time() if is_live else began)
+            await asyncio.sleep(SAMPLE_SECONDS)
+            is_busy, samples = await self._sample_candidates(pending) or is_busy, samples + 1
+
+    async def _sample_candidates(self, pending: dict[bytes, _Candidate]) -> bool:
+        """Read the candidates once more. Returns whether anything has changed."""
+        selection = self._narrow_selection([at.differences[0] for at in pending.values()])
+        result, _ = await self._compare_rows(selection)
+        current, is_busy = _group_by_row(result.differences), False
+        if selection is self._part:
+            is_busy, self._source_rows = result.source_rows != self._source_rows, result.source_rows
+        is_complete = len(result.differences) >= sum(result.counts.values())
+        for row, candidate in [*pending.items()]:
+            if (differences := current.get(row)) is None and is_complete:
+                is_busy = True
+                del pending[row]
+            elif differences is not None:
+                if _describe_state(differences) != _describe_state(candidate.differences):
+                    candidate.has_changed = is_busy = True
+                candidate.differences, candidate.stale = differences, candidate.stale & _list_hashes(differences[0])
+        return is_busy
+
+    async def lacks_columns(self) -> bool:
+        """Check whether the copy still lacks a column after the task has caught up."""
+        if not self._rows.plugins.captures_changes:
+            return True
+        await self._subject.catch_up(time.time())
+        self._rows.copy = await self._rows.sink.describe_copy(self._rows.context)
+        return bool((await self.compare_shard()).missing_columns)
+
+    async def repair_differences(self, confirmed: Sequence[RowDifference]) -> list[RowDifference]:
+        """Rewrite the rows, and return the differences that remain. The task's own writes take precedence."""
+        rows, remaining = self._rows, list[RowDifference]()
+        spared = [at for at in confirmed if at.kind == "extra" and self.rejected[0]]  # it may be a rejected row
+        keys = _select_keys(at for at in confirmed if at.kind != "extra" or not spared).keys or ()
+        for start in range(0, len(keys), REPAIRED_KEYS):
+            part = keys[start : start + REPAIRED_KEYS]
+            await repair_rows(rows.sink, rows.context, part, rows.read_source, ignored=rows.ignored)
+            remaining += (await self._compare_rows(RowSelection(keys=part)))[0].differences
+        return [*spared, *(await self.confirm_differences(remaining))[0]]
+
+
+def count_kinds(differences: Iterable[RowDifference]) -> Counter[str]:
+    return Counter(difference.kind for difference in differences)

@@ -1,0 +1,201 @@
+"""Reads the rows of one stream: from the source as a run would write them, and from a sink."""
+
+import contextlib
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectContext, Columns, Permanent, Range, Record, Schema, Sink, Source, Stream
+from collect_node.plugin.changes import CHANGE
+from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.types import INTEGER_RANGES, NULL
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.records import close_stream, protect_verbatim_fields
+from node.execution.jobs.diff_subject import Subject
+from node.execution.pipeline.change_transforms import create_transforms
+from node.spec import streams
+
+_RUN_VALUES = ("{load_time}", "{run}")
+"""The values of the transform `fields` that differ from run to run."""
+
+
+class StreamRows:
+    """Both sides of one stream, after `open`.
+
+    Attributes:
+        key: The fields that identify a row after the transforms.
+        ignored: The fields that differ from run to run.
+        seeks: The source can read the rows with some values of `key`, without reading the others.
+        rejected: The number of rows that the last reading could not convert or transform, and the first reason.
+
+    """
+
+    source: Source[Any]
+    sink: Sink[Any]
+    context: CopyContext
+    copy: StoredCopy
+
+    def __init__(self, subject: Subject, name: str, index: int, on_read: Callable[[int], None]) -> None:
+        self._subject, self._name, self._index, self._on_read = subject, name, index, on_read
+        self.plugins = plugins = subject.build_plugins(name)
+        steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, name).transform]
+        self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
+        self._transforms = create_transforms(plugins)
+        self.key: Sequence[str] = ()
+        self.ignored = [
+            self._trace_field(field, at + 1)
+            for at, table in enumerate(steps)
+            for field, value in table.get("set", {}).items()
+            if value in _RUN_VALUES
+        ]
+        self.seeks, self.rejected, self.step = False, (0, ""), ""
+        self._source_step, self._sink_step = f"source {plugins.source}", f"sink {plugins.spec.sink[index]['plugin']}"
+        self._is_ordered_by_integer = False
+
+    def _trace_field(self, field: str, first_step: int) -> str:
+        for plugin, options in self._steps[first_step:]:
+            field = plugin.trace_key(options, self._name, field, NULL) or field
+        return field
+
+    async def open(self, stack: contextlib.AsyncExitStack) -> None:
+        """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
+        plugins, table = self.plugins, self.plugins.spec.sink[self._index]
+        if streams.has_placeholder(table) and not plugins.captures_changes:
+            raise Permanent("the task collects its streams as one, and its sink separates them", code="not-comparable")
+        self.step, self.source = self._source_step, await plugins.create_source()
+        stack.push_async_callback(self.source.shutdown)
+        await self._transforms.open()
+        await self._choose_key()
+        self.step, self.sink = self._sink_step, await plugins.create_sink(self._index)
+        stack.push_async_callback(self.sink.shutdown)
+        mode = table.get("mode") or ("replace" if plugins.job.mode == "full" else "append")
+        self.context = CopyContext(
+            task=plugins.key.task, stream=plugins.stream or self._name, key=self.key, mode=mode,
+            changes=plugins.captures_changes,
+        )  # fmt: skip
+        repeats_rows = mode == "append" and plugins.job.mode == "full"
+        self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
+        self.step = ""
+
+    async def _choose_key(self) -> None:
+        """Use the key of the sink, or else the primary key of the source."""
+        plugins = self.plugins
+        if plugins.captures_changes:
+            async with contextlib.aclosing(self._read_source_batches(ALL_ROWS, records=1)) as batches:
+                first = await anext(batches)
+            described = Stream(name=first.stream, schema=first.schema)
+            own = (await self._transform_batch(first, DeadLetters("", secrets=set()))).schema.key
+        else:
+            described = await self.source.describe_stream(self._name)
+            own = plugins.spec.sink[self._index].get("key", ())
+        traced, _ = streams.trace_source_key(described, self._steps)
+        self.key = traced if {*own} in ({*traced}, set()) else own
+        is_indexed = type(self.source).split_rows is not Source.split_rows
+        self.seeks = bool(traced) and self.key == traced and self._reads_rows and is_indexed
+        field = described.schema.index_fields().get(described.schema.key[0]) if self.seeks else None
+        if field is not None and field.type.kind in INTEGER_RANGES:  # unless a transform casts it to text
+            verbatim = {name for plugin, options in self._steps for name in plugin.list_verbatim_fields(options)}
+            self._is_ordered_by_integer = verbatim.isdisjoint((traced[0], described.schema.key[0]))
+
+    @property
+    def _reads_rows(self) -> bool:
+        return type(self.source).read_rows is not Source.read_rows and self.plugins.job.mode != "range"
+
+    @property
+    def _counts_in_server(self) -> bool:
+        """A transform may drop or add rows, so they must then be read."""
+        can_count = type(self.source).count_rows is not Source.count_rows
+        return can_count and self._reads_rows and not self._steps
+
+    async def count_sides(self, part: RowSelection) -> tuple[int, int]:
+        """Count the rows of the source and of the copy, in their servers if possible."""
+        self.step = self._source_step
+        source = await self.source.count_rows(self._name) if self._counts_in_server else None
+        self.step = self._sink_step
+        stored = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
+        self.step = ""
+        if source is None:
+            source = sum([len(batch.records) async for batch in self.read_source(part)])
+        if stored is None:
+            stored = sum([len(batch.records) async for batch in self.read_sink(part)])
+        return source, stored
+
+    async def split_key(self, count: int) -> list[int]:
+        """Return the values of the key at which the stream can be cut into about this many shards."""
+        is_counted = self._subject.comparison.quick and self._counts_in_server
+        if is_counted or not (self._is_ordered_by_integer and self.copy.seeks):
+            return []
+        return await self.source.split_rows(self._name, count)
+
+    async def read_source(
+        self, selection: RowSelection, keeps: Callable[[Record], bool] | None = None
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows, after the transforms. `keeps`: filters the rows before them."""
+        letters, reason = (
+            DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields),
+            "",
+        )
+        async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
+            async for batch in batches:
+                self._on_read(len(batch.records))
+                if self.plugins.needs_rate_limit:
+                    await self._subject.companion.budget.take(len(batch.records))
+                letters.add_rejected_records(batch, self._source_step)
+                kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
+                transformed = await self._transform_batch(kept, letters)
+                reason, letters.uncommitted = reason or next((at.reason for at in letters.uncommitted), ""), []
+                yield transformed
+        self.rejected = letters.count, reason
+
+    async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+        if not self._transforms.needed:
+            return batch
+        if self.plugins.captures_changes and not isinstance(batch.records, Columns):
+            batch = replace(batch, records=[{**record, CHANGE: "read"} for record in batch.records])
+        return await self._transforms.transform_batch(batch, letters)
+
+    async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:
+        context = self.plugins.build_collect_context(type(self.source), None)
+        request = replace(context.request, mode="full", hints={"shards": 1})
+        if self.source.columnar and not (context.accepts_columns or self._transforms.needed or self.plugins.job.legacy):
+            context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
+            context = context if self.plugins.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
+        context = replace(context, request=request, batch_records=records or context.batch_records)
+        reader = self.source.read_rows(self._name, selection, context) if self._reads_rows else self._collect(context)
+        try:
+            async with contextlib.aclosing(reader) as batches:
+                async for batch in batches:
+                    yield batch
+        except Exception:
+            self.step = self._source_step
+            raise
+
+    async def _collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
+        """Read all rows as a full run does, or all the ranges that the task has collected."""
+        request, section, covered = context.request, self.plugins.spec.range, self._subject.task.covered
+        if section is not None and covered:
+            whole = Range(field=section.field, from_=covered[0][0], to=covered[-1][1])
+            request = replace(request, mode="range", range=whole, ranges=[(low, high) for low, high in covered])
+        self.source.source_state, self.source.schema = {}, Schema()
+        shards = await self.source.plan(request)
+        request = replace(request, schema=protect_verbatim_fields(self.source.schema, self._steps))
+        for shard in shards:
+            source = await self.plugins.create_source()  # one instance collects one shard
+            batches = source.collect(replace(context, request=request, shard=shard))
+            try:
+                async for batch in batches:
+                    yield batch
+            finally:
+                await close_stream(batches)
+                await source.shutdown()
+
+    async def read_sink(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        """Yield at least the selected rows of the copy."""
+        try:
+            async with contextlib.aclosing(self.sink.read_copy(self.context, selection)) as batches:
+                async for batch in batches:
+                    yield batch
+        except Exception:
+            self.step = self._sink_step
+            raise

@@ -1,0 +1,106 @@
+"""Follows the state of the compared task, and waits until it has caught up with its source."""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin.changes import TableState
+from node.core.protocol.jobs import JobKey
+from node.core.protocol.streams import narrow_job
+from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
+from node.execution.host.plugins import JobPlugins
+from node.problems import Refused
+from node.spec.companions import read_comparison
+
+POLL_SECONDS = 0.25
+STALL_SECONDS, CATCH_UP_SECONDS = 120.0, 3600.0
+"""A wait for the task ends if it makes no checkpoint for the first time, and at the latest after the second."""
+LOAD_SECONDS = 20.0
+"""How long a comparison waits for a table that is being loaded."""
+CLOCK_MARGIN = 0.5
+"""Seconds by which the clock of the task's node may be ahead unnoticed."""
+
+
+class Subject:
+    """The compared task. `task`: its state as it was last read. `stream`: the only stream of interest, if any."""
+
+    task: ComparedTask
+
+    def __init__(self, companion: JobPlugins, stream: str | None = None) -> None:
+        self.companion, self.comparison, self.stream = companion, read_comparison(companion.spec), stream
+        self._step: int | None = None
+        self.synced_at = 0.0
+        """The copy has all changes from before this time, by the clock of this node."""
+
+    async def refresh(self, *, catch_up: bool = False) -> None:
+        """Read the state of the task. `catch_up`: start a run if it is idle."""
+        job, ask = self.companion.job, self.companion.process_host.ask
+        assert ask is not None
+        try:
+            self.task = await ask(ReadComparedTask(job.tenant, self.comparison.task, self.stream, catch_up))
+        except Refused as refused:
+            error = Permanent if refused.problem.status == 404 else Retryable
+            raise error(f"the compared task cannot be read: {refused}", code="task") from None
+        if (position := self.task.changes) is not None and position.step != self._step:
+            ahead = max(0, position.at - time.time())
+            self._step, self.synced_at = position.step, position.synced_at - ahead - CLOCK_MARGIN
+
+    def build_plugins(self, stream: str | None = None) -> JobPlugins:
+        """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
+        task, job = self.task, self.companion.job
+        job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
+        job = replace(
+            job, mode=self.companion.derive_plugins(job).spec.mode, plan=None,
+            legacy=task.legacy, generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
+            names=task.names,
+        )  # fmt: skip
+        if stream is not None and (state := task.streams.get(stream)) is not None:
+            job = narrow_job(job, state.plan, state) if stream else replace(job, stream=state.plan)
+        return self.companion.derive_plugins(replace(job, since=None, schema=None))
+
+    @property
+    def can_catch_up(self) -> bool:
+        """Whether the task follows a log, or will do so when it is asked to."""
+        task = self.task
+        is_idle = task.state in ("scheduled", "succeeded", "partial") and task.last_run != "failed"
+        return is_idle or task.state in ("running", "pending")
+
+    @property
+    def table_state(self) -> TableState | None:
+        """The state of the stream, for a task that captures changes."""
+        return self.task.changes.tables.get(self.stream or "") if self.task.changes else None
+
+    async def require_live_table(self) -> None:
+        """Wait a little for a table that is being loaded. Raises Permanent if its copy does not follow the log."""
+
+        def is_settled() -> bool:
+            state = self.table_state
+            return state is not None and bool(state.status or not state.load)
+
+        await self._wait_for_task(is_settled, LOAD_SECONDS)
+        if (state := self.table_state) is None:
+            raise Permanent("it has not been loaded yet", code="not-comparable")
+        if state.status or state.load:
+            reason = f": {state.reason}" if state.reason else ""
+            raise Permanent(f"it is {state.status or 'being loaded'}{reason}", code="not-comparable")
+
+    async def catch_up(self, moment: float) -> None:
+        """Wait until the copy has the changes from before this time, if the task can run. Raises Permanent."""
+        await self._wait_for_task(lambda: self.synced_at >= moment, CATCH_UP_SECONDS)
+        if self.synced_at < moment and self.can_catch_up:
+            reason = "the task has not caught up with its source, so rows may still be on their way; see `collect why`"
+            raise Permanent(reason, code="not-comparable")
+        await self.require_live_table()
+
+    async def _wait_for_task(self, is_done: Callable[[], bool], seconds: float) -> None:
+        began = moved = time.monotonic()
+        while not is_done() and self.can_catch_up:
+            if time.monotonic() > min(began + seconds, moved + STALL_SECONDS):
+                return
+            step = self._step
+            await self.refresh(catch_up=self.task.state not in ("running", "pending"))
+            moved = moved if step == self._step else time.monotonic()
+            await asyncio.sleep(0 if is_done() else POLL_SECONDS)

@@ -1,0 +1,145 @@
+"""Looks at both ends of a task before it runs: which streams the source has, and what their destinations hold."""
+
+import contextlib
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, Sink, Source
+from collect_node.plugin.data import SinkContent
+from node.execution.host.change_rules import build_change_context, locate_change_sink
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.secrets import mask_secrets
+from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, keeps_deleted_rows, read_fingerprint
+from node.spec.streams import fill_stream_name, has_placeholder
+
+
+class InspectedSink(msgspec.Struct, kw_only=True):
+    """`table`: the sink's options for one stream. `identity`: that of the task which has written there last.
+
+    `can_replace`, `can_upsert`: what its plugin offers. `keeps_rows`: see `keeps_deleted_rows`. `is_edited`: its rows
+    differ from their fingerprint.
+    """
+
+    table: dict[str, object]
+    content: SinkContent
+    identity: TaskIdentity | None
+    can_replace: bool
+    can_upsert: bool
+    keeps_rows: bool
+    is_edited: bool
+
+    @property
+    def generation(self) -> int:
+        return max(self.content.history.generation, self.identity.generation if self.identity else 0)
+
+
+class InspectedStream(msgspec.Struct, kw_only=True):
+    """`name`: "" if the task has a single stream. `records`: the source's estimate, if it has one."""
+
+    name: str
+    sinks: list[InspectedSink]
+    records: int | None = None
+
+
+class TaskInspector:
+    """Runs a job of the kind "inspect". `step`: the plugin that is being asked.
+
+    The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `compare`, to check
+    fingerprints; `take_over`, to make the task the owner of foreign destinations; and `discard`, to remove unpublished
+    records. Only the last two change anything.
+    """
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins, self.step = plugins, f"source {plugins.source}"
+
+    async def inspect(self) -> dict[str, object]:
+        """Return the `streams`, and `warnings` about data that the source leaves out."""
+        if self._plugins.captures_changes:
+            return await self._inspect_changes()
+        source, sizes = await self._plugins.create_source(), {}
+        try:
+            if not str(self._plugins.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
+                await source.check_connection()
+            streams, warnings = await self._list_streams(source), await source.list_omissions()
+            if len(streams) > 1 and self._plugins.job.notes.get("estimate"):
+                sizes = {stream.name: stream.records for stream in await source.discover()}
+        finally:
+            await source.shutdown()
+        inspected = [
+            InspectedStream(
+                name=stream.stream_name,
+                sinks=[await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))],
+                records=sizes.get(stream.stream_name),
+            )
+            for stream in streams
+        ]
+        return {"streams": inspected, "warnings": warnings}
+
+    async def _inspect_changes(self) -> dict[str, object]:
+        """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
+        plugins, source = self._plugins, await self._plugins.create_source()
+        changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
+        try:
+            preview = await source.preview_changes(changes)
+        finally:
+            await source.shutdown()
+        shared, streams = await self._inspect_sink(plugins, 0), []
+        table, is_folder = (
+            locate_change_sink(plugins.spec, shared.table, plugins.registry),
+            not changes.interleaves_tables,
+        )
+        if not (is_folder or (changes.mirrors and has_placeholder(table))):
+            return {"streams": [InspectedStream(name="", sinks=[shared])], "warnings": preview.warnings}
+        for name in (name for name in preview.keys if not changes.get_rules(name).skip):
+            spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
+            own = await self._inspect_sink(
+                plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))), 0
+            )
+            history = own.content.history if is_folder else shared.content.history
+            sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
+            streams.append(InspectedStream(name=name, sinks=[sink]))
+        return {"streams": streams, "warnings": preview.warnings}
+
+    async def _list_streams(self, source: Source) -> list[JobPlugins]:
+        plugins = self._plugins
+        if not collects_several_streams(plugins, source):
+            return [await narrow_to_only_stream(plugins, source)]
+        planner = RunPlanner(plugins, JobControl(), lambda error, _: (str(error), False))
+        chosen = await planner.choose_streams(source)
+        failed = next((stream for stream in chosen if stream.status == "failed"), None)
+        if failed and all(stream.status for stream in chosen):
+            raise Permanent(mask_secrets(f"{failed.name}: {failed.error}", plugins.secret_values), code="stream")
+        return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
+
+    async def _inspect_sink(self, plugins: JobPlugins, index: int) -> InspectedSink:
+        table, task = plugins.spec.sink[index], plugins.job.key.task
+        self.step = f"sink {table['plugin']}"
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
+            content = await sink.read_content(task)
+            identity = decode_identity(content.history.identity)
+            is_edited = bool(plugins.job.notes.get("compare")) and await _is_edited(sink, task, content, identity)
+            if content.is_foreign and self._plugins.job.notes.get("take_over"):
+                await sink.take_over(task)
+            if self._plugins.job.notes.get("discard"):
+                await sink.discard_unpublished(task)
+        modes = plugins.registry.get_sink(str(table["plugin"])).modes
+        return InspectedSink(
+            table=table,
+            content=content,
+            identity=identity,
+            can_replace="replace" in modes,
+            can_upsert="upsert" in modes,
+            keeps_rows=keeps_deleted_rows(plugins, index),
+            is_edited=is_edited,
+        )
+
+
+async def _is_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:
+    published = (content.history.generation, content.history.run)
+    if identity is None or identity.fingerprinted != published or not content.has_records:
+        return False
+    return await read_fingerprint(sink, task, identity.fingerprint) not in ("", identity.fingerprint)

@@ -1,0 +1,442 @@
+"""Carries out one job of any kind, and turns exceptions into error codes.
+
+Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
+"solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
+records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
+"receive" stores what a site delivers, and "serve" runs a sink for a job on another node. These belong to no run.
+`classify_error` turns any exception into a code, a message without secrets, and whether to try again.
+"""
+
+import asyncio
+import contextlib
+import errno
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import (
+    CollectError,
+    Erasure,
+    Permanent,
+    RecordError,
+    Retryable,
+    Sink,
+    Source,
+)
+from node.core.protocol.jobs import (
+    FixedPlan,
+    Job,
+    JobCounts,
+    JobReport,
+    explain_missing_cursor,
+    explain_unusable_run,
+    hash_position,
+)
+from node.execution.host.loop import JobControl, StopReason
+from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.host.secrets import mask_secrets, replace_surrogates
+from node.execution.jobs import probe
+from node.execution.jobs.inspection import TaskInspector
+from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
+from node.execution.jobs.steps import StepRunner
+from node.execution.jobs.trial import read_short_sample
+from node.execution.pipeline.empty_input import refuse_empty_result
+from node.execution.pipeline.first_run import DeferredSinks, may_commit_first_run
+from node.execution.pipeline.pipeline import Pipeline
+from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require_shards, store_fingerprint, verify_sink
+from node.remote.buffer_sink import BufferSink
+from node.spec.companions import is_companion
+from node.spec.streams import needs_source_key
+from plugins.registry import format_plugin_error
+from plugins.upstream import BUFFER_PREFIX
+from state.facts import merge_schema_changes
+
+MAX_MESSAGE_LENGTH = 1000
+"""Characters of an error text that are kept, because every replica stores it."""
+COMMIT_GRACE_SECONDS = 10.0
+"""Seconds that a job past its time limit gets to commit before it is cancelled."""
+WARMUP_TIMEOUT = 60.0
+"""Seconds."""
+_ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
+
+
+class JobRun:
+    """One job from its start to its last report.
+
+    `emit` receives the reports: exactly one last report with state done, planned, failed or stopped. `run`
+    raises only if something other than `control` cancels its asyncio task.
+    """
+
+    def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[JobReport], None]) -> None:
+        self.plugins = plugins
+        self.job: Job = plugins.job
+        self.control = JobControl()
+        self._host = host
+        self._emit = emit
+        self._pipeline: Pipeline | None = None
+        self._sinks: tuple[Sink, ...] = ()
+        """The sinks that this job publishes. A pipeline has its own."""
+        self._started = self._host.monotonic()
+        timeout = None if self.job.key.kind == "serve" else plugins.spec.limits.timeout
+        self._deadline = None if timeout is None else self._started + timeout
+        self._step = ""
+        self.ran_without_waiting = False
+        """Set before the last report. True if a solo job ran from start to success within one turn, without waiting."""
+
+    async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
+        """Run the job to its last report. `task`: the asyncio task that this runs in, if the caller knows it."""
+        self.control.attach_task(task)
+        waited: list[bool] = []
+        asyncio.get_running_loop().call_soon(waited.append, True)
+        try:
+            fields = await self._dispatch_job()
+        except asyncio.CancelledError:
+            if not self.control.absorb_cancellation():
+                raise
+            fields = self._describe_early_stop()
+        except (KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
+            fields = self._describe_error(error)
+        finally:
+            self.control.close()
+            await self._close_plugins()
+        if self._pipeline is not None:
+            fields = {**self._pipeline.progress.build_final_fields(), **fields}
+        seconds = self._host.monotonic() - self._started
+        job = self.job
+        from_start = job.key.kind == "solo" and job.resume is None and not job.letters
+        self.ran_without_waiting = (
+            from_start and fields["state"] == "done" and not waited and not self._host.turn.is_over()
+        )
+        report = JobReport(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields)
+        try:
+            self._emit(report)
+        except UNENCODABLE as error:  # without a last report the run would never end
+            reason = format_plugin_error(error)
+            fault = Permanent(f"faulty plugin: its result cannot be reported ({reason})", code="plugin")
+            self._emit(build_refusal_report(self.job, fault, tuple(self.plugins.secret_values)))
+
+    def on_tick(self, now: float) -> None:
+        """Enforce the time limit and report progress. Call it a few times a second. `now`: monotonic seconds."""
+        if self._deadline is not None and now > self._deadline:
+            if self.control.stop_reason is None:
+                self.control.request_stop(StopReason.TIMEOUT)
+            elif now > self._deadline + COMMIT_GRACE_SECONDS:
+                self.control.force_cancel()
+        elif self._pipeline is not None:
+            self._pipeline.on_tick(now)
+
+    async def _dispatch_job(self) -> dict[str, Any]:
+        if is_companion(self.plugins.spec):
+            return await self._compare_task()
+        if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
+            await self._adopt_source_key()
+        match self.job.key.kind:
+            case "plan":
+                return await self._plan_shards()
+            case "shard" | "solo" as kind:
+                return await self._run_shard(publish=kind == "solo")
+            case "publish":
+                await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
+                return {"state": "done"}
+            case "steps":
+                return await self._run_steps()
+            case "warm":
+                await self.control.wait_interruptibly(self._warm_plugins)
+                return {"state": "done"}
+            case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
+                self._step = f"connection {self.plugins.spec.source['connection']}"
+                return {"state": "done", "notes": msgspec.to_builtins(await probe.probe_connection(self.plugins))}
+            case "try":
+                self._step = f"source {self.plugins.source}"
+                return {"state": "done", "notes": msgspec.to_builtins(await read_short_sample(self.plugins))}
+            case "inspect":
+                inspector = TaskInspector(self.plugins)
+                try:
+                    return {"state": "done", "notes": msgspec.to_builtins(await inspector.inspect())}
+                finally:
+                    self._step = inspector.step
+            case "receive":
+                from node.execution.jobs.receiver import DeliveryReceiver
+
+                self._step = f"sink {self.plugins.spec.sink[0]['plugin']}"
+                await DeliveryReceiver(self.plugins, self.control).receive_deliveries()
+                return {"state": "done"}
+            case "serve":
+                return await self._serve_sink()
+            case "erase":
+                return {"state": "done", "notes": await self._erase_records()}
+            case "release" | "measure":
+                return await self._handle_slot()
+            case kind:
+                raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
+
+    async def _compare_task(self) -> dict[str, Any]:
+        from node.execution.jobs.diff_job import DiffJob
+
+        job = DiffJob(
+            self.plugins,
+            self._emit,
+            lambda error, step: classify_error(error, step, self.plugins.secret_values).message,
+        )
+        try:
+            return await self.control.wait_interruptibly(job.run) or self._describe_early_stop()
+        finally:
+            self._step = job.step
+
+    async def _serve_sink(self) -> dict[str, Any]:
+        from node.execution.jobs.sink_server import SinkServer
+
+        def describe_error(error: Exception) -> dict[str, Any]:
+            return build_failure_fields(error, "", self.plugins, self._host)
+
+        await SinkServer(self.plugins, self.control, describe_error).serve_requests()
+        return {"state": "stopped" if self.control.stop_reason else "done"}
+
+    async def _run_steps(self) -> dict[str, Any]:
+        steps = StepRunner(self.plugins, self._emit)
+        try:
+            finished = await self.control.wait_interruptibly(steps.run_steps)
+        finally:
+            self._step = steps.label
+        return {"state": "done"} if finished else self._describe_early_stop()
+
+    async def _adopt_source_key(self) -> None:
+        """Give the sinks the key of a source whose runs have no plan, if they need one."""
+        if self.job.legacy or not needs_source_key(self.plugins.spec, self.plugins.registry):
+            return
+        self._step = f"source {self.plugins.source}"
+        source_class, context = self.plugins.prepare_source()
+        source = source_class()
+        await source.initialize(context)
+        try:
+            self.plugins = await narrow_to_only_stream(self.plugins, source)
+        finally:
+            await source.shutdown()
+        self.job, self._step = self.plugins.job, ""
+
+    async def _warm_plugins(self) -> None:
+        """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
+        with contextlib.suppress(CollectError, TimeoutError):
+            for index in range(len(self.plugins.spec.sink)):
+                self.plugins.read_sink_options(index)
+            if self.plugins.prepare_source()[0].warm_up is Source.warm_up:
+                return
+            source = await self.plugins.create_source()
+            try:
+                async with asyncio.timeout(WARMUP_TIMEOUT):
+                    await source.warm_up()
+            finally:
+                await source.shutdown()
+
+    async def _handle_slot(self) -> dict[str, Any]:
+        source = await self.plugins.create_source()
+        try:
+            if "retention" in self.job.notes:
+                return {"state": "done", "notes": {"retention": await source.measure_retention()}}
+            handle = source.release if self.job.key.kind == "release" else source.measure_slot
+            size = await handle(self.job.notes["owner"], self.job.notes["slot"])
+        finally:
+            await source.shutdown()
+        return {"state": "done", "notes": {"size": msgspec.to_builtins(size)}}
+
+    async def _erase_records(self) -> dict[str, Any]:
+        """Delete records from one sink. The job's `notes` hold its index and the erasure.
+
+        Returns the number of `records`, and as `remains` the places in which the sink's state still has a value.
+        """
+        index = self.job.notes["sink"]
+        self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+        sink = await self.plugins.create_sink(index)
+        try:
+            erasure = msgspec.convert(self.job.notes["erasure"], Erasure)
+            records = int(await sink.erase_records(erasure))
+            remains = await sink.find_remains(erasure) if erasure.values else []
+            return {"records": records, "remains": remains}
+        finally:
+            await sink.shutdown()
+
+    async def _plan_shards(self) -> dict[str, Any]:
+        def describe_error(error: BaseException, step: str) -> tuple[str, bool]:
+            fields = build_failure_fields(error, step, self.plugins, self._host)
+            return fields["error"], fields["retryable"]
+
+        planner = RunPlanner(self.plugins, self.control, describe_error)
+        try:
+            plan = await planner.plan_run()
+        except PlanInterrupted:
+            return self._describe_early_stop()
+        finally:
+            self._step = planner.step
+        counts = planner.published.get("counts", JobCounts())
+        warnings = merge_schema_changes(self.plugins.notices.warnings, counts.warnings)
+        return {
+            "state": "planned",
+            "plans": plan.shards,
+            "since": plan.since,
+            "notes": plan.notes,
+            "schema": plan.schema,
+            "stream_plans": plan.streams,
+            **planner.published,
+            "counts": msgspec.structs.replace(counts, warnings=warnings, names=self.plugins.binder.found or None),
+        }
+
+    async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
+        if publish and self.job.since is not None and not self.job.letters and self.plugins.writes_to_buffer:
+            await self._agree_on_cursor()
+        if self.job.sink_nodes:
+            self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
+        sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
+        self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
+        await pipeline.run()
+        if not pipeline.done:
+            return self._describe_early_stop()
+        if publish and not pipeline.published:
+            await pipeline.close()
+            progress, counts = pipeline.progress, pipeline.progress.counts
+            if error := explain_unusable_run(counts.read, progress.records, counts.drops, min_records=self.job.least):
+                raise Permanent(error, code="nothing-usable")
+            if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
+                raise Permanent(error, code="field")
+            if self.control.stop_reason is StopReason.STOP:
+                return self._describe_early_stop()
+            self.control.shielded = True  # do not stop half-way through publishing
+            await self._publish_run(("0",), msgspec.structs.replace(counts, written=progress.records))
+        return {"state": "done"}
+
+    async def _agree_on_cursor(self) -> None:
+        """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
+        plan = await agree_on_plan(self.plugins, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since))
+        self.plugins = self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since))
+        self.job = self.plugins.job
+
+    async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
+        """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
+        dead = counts.dead + self.job.dead
+        skipped = counts.skipped + self.job.skipped
+        await refuse_empty_result(self.plugins, JobCounts(written=counts.written, skipped=skipped, dead=dead))
+        await self._create_verified_sinks()
+        for index, sink in enumerate(self._sinks):
+            self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
+            await sink.publish(self.plugins.build_summary(index, shards, counts.written))
+            if self.job.fingerprints:
+                await store_fingerprint(self.plugins, index, sink)
+
+    async def _create_verified_sinks(self) -> None:
+        """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""
+        for index, sink_spec in enumerate(self.plugins.spec.sink):
+            self._step = f"sink {sink_spec['plugin']}"
+            sink = await self.plugins.create_sink(index)
+            self._sinks += (sink,)
+            if sink.verifiable:
+                await verify_sink(self.plugins, index, sink)
+                await require_shards(self.plugins, index, sink, self._digest_positions())
+            elif isinstance(sink, BufferSink):
+                if not (reported := self._digest_positions()):  # without shards, nothing has begun the run
+                    await sink.open(self.plugins.build_sink_context(index, shard="0"))
+                elif lost := await sink.list_lost_shards(reported):
+                    raise ShardsLost(lost)
+
+    def _digest_positions(self) -> dict[str, int]:
+        """Map each finished shard to the digest of its last position."""
+        if self._pipeline is not None:
+            return {"0": hash_position(self._pipeline.progress.position)}
+        return dict(zip(self.job.shards, self.job.positions, strict=False))  # an older steward sends none
+
+    def _describe_early_stop(self) -> dict[str, Any]:
+        """Return the fields of the final report of a job that was asked to stop early."""
+        if self.control.stop_reason is not StopReason.TIMEOUT:
+            return {"state": "stopped"}
+        limit = self.plugins.spec.limits.timeout
+        message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
+        return {"state": "failed", "code": "timeout", "error": message}
+
+    def _describe_error(self, error: BaseException) -> dict[str, Any]:
+        step = self._step or (self._pipeline.step if self._pipeline is not None else "")
+        fields = build_failure_fields(error, step, self.plugins, self._host)
+        if self._pipeline is not None and fields["code"] == "dead-letters":
+            self._pipeline.progress.keep_uncommitted_letters()
+        return fields
+
+    async def _close_plugins(self) -> None:
+        closers = [sink.shutdown for sink in self._sinks]
+        if self._pipeline is not None:
+            closers += [self._pipeline.close]
+        for close in closers:
+            try:
+                await close()
+            except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
+                self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+
+
+def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
+    """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
+    fault, key = classify_error(error, step, plugins.secret_values), plugins.key
+    if not fault.expected:
+        where = locate_error(error)
+        host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=fault.message, where=where)
+    return {
+        "state": "failed",
+        "code": fault.code,
+        "error": fault.message,
+        # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
+        "retryable": fault.retryable or (fault.code == "credentials" and plugins.has_outdated_credentials()),
+        "after": fault.after,
+        "patience": fault.patience,
+        "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
+        "sink_generation": error.generation if isinstance(error, SinkConflict) else None,
+    }
+
+
+def build_report(job: Job, state: str, **fields: Any) -> JobReport:
+    """Build a report of a job that has committed nothing in this attempt."""
+    return JobReport(key=job.key, state=state, token=job.token, attempt=job.attempt, position=job.resume, **fields)
+
+
+def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> JobReport:
+    """Build the final report of a job that could not start."""
+    fault = classify_error(error, "", secrets)
+    return build_report(job, "failed", error=fault.message, code=fault.code, retryable=fault.retryable)
+
+
+class JobFailure(msgspec.Struct, frozen=True):
+    """What went wrong in a job.
+
+    `after`, `patience`: the two times of a `Retryable`. `expected`: the plugin raised the error on purpose.
+    """
+
+    code: str
+    message: str
+    retryable: bool
+    after: float | None = None
+    patience: float | None = None
+    expected: bool = True
+
+
+def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> JobFailure:
+    """Describe `error`. `step`: what the job was doing, such as "source http".
+
+    An exception that is not a CollectError may be temporary, so it is retryable.
+    """
+    reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
+    step = "buffer" if step.startswith(f"sink {BUFFER_PREFIX}") else step
+    text = f"{step}: {reason}" if step else reason
+    message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
+    match error:
+        case Retryable(after=after, give_up_after=patience):
+            return JobFailure(error.code, message, retryable=True, after=after, patience=patience)
+        case CollectError():
+            return JobFailure(error.code, message, retryable=not isinstance(error, Permanent | RecordError))
+        case OSError():
+            return JobFailure(_ERRNO_CODES.get(error.errno or 0, "io"), message, retryable=True, expected=False)
+        case _:
+            return JobFailure("error", message, retryable=True, expected=False)
+
+
+def locate_error(error: BaseException) -> str:
+    """Return where the exception was raised, as `file:line in function`. The source line may hold secrets."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return f"{frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""

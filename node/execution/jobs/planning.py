@@ -1,0 +1,488 @@
+"""Plans a run: asks the source for its streams and their shards, checks the sinks, and agrees on the plan with them.
+
+Each of several streams is planned like a task of its own, with its own cursor, source state and sinks. A stream whose
+planning fails is marked as failed in the plan, and the others run.
+
+A stream has its own generation. It starts over when the task does, when its `[streams]` settings change, or when the
+user refreshes it. If the source changes its key or drops its cursor column instead, the stream stops, because starting
+over would delete the history in its sinks.
+"""
+
+import contextlib
+import graphlib
+import re
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Checkpoint,
+    CollectError,
+    Effect,
+    Permanent,
+    PositionMoved,
+    Schema,
+    ShardPlan,
+    Since,
+    Sink,
+    Source,
+)
+from node.core.protocol.jobs import FixedPlan
+from node.core.protocol.streams import narrow_job
+from node.execution.host.binding import suggest_name
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
+from node.execution.pipeline.rewinds import check_rewind
+from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared_names
+from node.execution.pipeline.sink_check import SinkConflict, verify_sink
+from node.spec import streams
+from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
+from plugins.option_decoding import find_nearest_name
+from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key
+
+MAX_SHARDS = 120_000
+MAX_PLAN_BYTES, MAX_COMPRESSED_BYTES = 24 << 20, 7 << 20
+"""Bytes. The plan and history of a larger run would not fit into a message between nodes."""
+PATIENT_ATTEMPTS = 2
+"""Attempts at the plan in which a temporary error of one stream repeats it. After that the others run without it."""
+MAX_FAILURES_IN_A_ROW = 5
+"""After temporary errors of this many streams in a row, the source or a sink counts as down: the plan is retried."""
+MIXED_FOLDER_WARNING = (
+    "each stream now has its own files, but those of the earlier runs are still directly at {!r}; "
+    "delete them once this run has succeeded"
+)
+GONE_REMEDY = "If it is gone for good, set skip = true for it"
+_SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
+
+DescribeError = Callable[[BaseException, str], tuple[str, bool]]
+"""Takes an error and the step that raised it. Returns its message without secrets, and whether it is temporary."""
+
+
+class PlanInterrupted(BaseException):
+    """The job was asked to stop."""
+
+
+class RunPlanner:
+    """Plans one run. `step`: the plugin that is running, for error messages."""
+
+    def __init__(self, plugins: JobPlugins, control: JobControl, describe_error: DescribeError) -> None:
+        self._plugins, self._control, self._describe_error = plugins, control, describe_error
+        self._source_step = self.step = f"source {plugins.source}"
+        self._temporary: list[Exception] = []
+        """The temporary errors of the streams since the last one that was planned."""
+        self.published: dict[str, Any] = {}
+        """More fields for the report, if the run was small enough to be published at once."""
+        self._warnings: list[str] = []
+        self._hints = {**plugins.job.hints, "full_streams": 1}
+        self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
+        """(index of a sink, place) -> the stream that it writes there, and the places that its records refer to."""
+
+    async def plan_run(self) -> FixedPlan:
+        """Raises PlanInterrupted, and the errors of plugins."""
+        source = await self._plugins.create_source()
+        try:
+            if collects_several_streams(self._plugins, source):
+                plan = await self._plan_streams(source)
+            else:
+                await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
+                plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
+                plan = await self._plan_shards(source, plugins or self._plugins)
+        finally:
+            await source.shutdown()
+        check_plan_size(plan.shards)
+        return plan
+
+    async def _bind_combined_streams(self, source: Source) -> None:
+        """If several streams are collected as one, check the names, and record the tables for the shards."""
+        binder = self._plugins.binder
+        if source.captures_changes:  # its shard does that
+            return
+        names = await source.list_streams() if binder.has_several_streams else None
+        await bind_shared_names(self._plugins, names)
+        for name in names or ():
+            binder.admit_table(name, is_first_look=True)
+
+    async def _plan_streams(self, source: Source) -> FixedPlan:
+        chosen = await self._control.wait_interruptibly(lambda: self.choose_streams(source))
+        if chosen is None:
+            raise PlanInterrupted
+        await self._report_mixed_folders()
+        self._hints = {**self._hints, "full_streams": sum(at.mode == "full" and not at.status for at in chosen)}
+        shards, planned = list[ShardPlan](), list[StreamPlan]()
+        for stream in chosen:
+            plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
+            planned += plan.streams
+            shards += [replace(shard, key=make_shard_key(stream.name, shard.key)) for shard in plan.shards]
+        shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
+        if self._temporary and not shards:
+            raise self._temporary[0]
+        return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
+
+    async def choose_streams(self, source: Source) -> list[StreamPlan]:
+        """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
+        job, chosen = self._plugins.job, []
+        names = await source.list_streams()
+        unmatched = find_unmatched_patterns(self._plugins, names)
+        await bind_shared_names(self._plugins, names)
+        labels = assign_stream_labels(self._plugins, names)
+        for name in names:
+            state = job.stream_states.get(name)
+            stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
+            try:
+                is_skipped = streams.merge_stream_rules(self._plugins.spec, name).skip
+                if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
+                    stream = await choose_stream(self._plugins, source, name, labels[name])
+                    self._temporary.clear()
+            except Exception as error:  # noqa: BLE001 -- the other streams continue
+                stream = self._mark_stream_failed(stream, error)
+            chosen.append(stream)
+        check_cursor_field(self._plugins, chosen)
+        await self._plugins.raise_held_alerts()
+        for name in sorted({*job.stream_states, *unmatched} - {"", *names}):
+            state = job.stream_states.get(name)
+            if name in unmatched and _is_required_stream(self._plugins, name):
+                reason = (
+                    f"the source no longer has it, but [streams] names it; {suggest_name(name, names)} {GONE_REMEDY}"
+                )
+                chosen.append(replace(_recall_stream(name, state), status="failed", error=reason))
+            else:
+                chosen += await self._report_missing_stream(name, state, configured=name in unmatched)
+        return chosen
+
+    async def _report_missing_stream(
+        self, name: str, state: StreamState | None, *, configured: bool
+    ) -> list[StreamPlan]:
+        """Alert once about a stream that the source no longer has, or a pattern in [streams] that matches none."""
+        if state is not None and state.plan.sinks and state.plan.task_generation == self._plugins.job.generation:
+            warning = "the source no longer has it; what was collected stays in the sinks"
+        elif configured:
+            warning = "no stream matches this table of [streams]"
+        else:
+            return []
+        skipped = bool(state and state.plan.sinks and streams.merge_stream_rules(self._plugins.spec, name).skip)
+        if not skipped and (state is None or state.plan.status != "missing"):
+            await self._plugins.raise_alert(f"stream {name}: {warning}")
+        return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
+
+    async def _report_mixed_folders(self) -> None:
+        """Alert about the files that the task wrote before it started over with a folder for each stream."""
+        plugins = self._plugins
+        if not plugins.job.generation or plugins.job.stream_states.keys() - {""}:
+            return
+        for index, table in enumerate(plugins.spec.sink):
+            if isinstance(path := table.get("path"), str) and plugins.registry.get_sink(table["plugin"]).locate_output(
+                path
+            ):
+                with contextlib.suppress(CollectError, NotImplementedError):  # the streams report it
+                    async with contextlib.AsyncExitStack() as stack:
+                        stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
+                        if (await sink.read_history(plugins.job.key.task)).run:
+                            self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
+                            await plugins.raise_alert(self._warnings[-1])
+
+    async def _plan_stream(self, source: Source, stream: StreamPlan) -> FixedPlan:
+        try:
+            plan = await self._plan_shards(source, narrow_to_stream(self._plugins, stream))
+        except Exception as error:  # noqa: BLE001 -- the other streams continue
+            return FixedPlan((), streams=(self._mark_stream_failed(stream, error),))
+        self._temporary.clear()
+        (agreed,) = plan.streams
+        warnings, self._warnings = [*agreed.warnings, *self._warnings], []
+        schema = "" if plan.schema is None else msgspec.json.encode(plan.schema).decode()
+        return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema, warnings=warnings),))
+
+    def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
+        """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""
+        message, temporary = self._describe_error(error, self.step)
+        if temporary:
+            self._temporary.append(error)
+            if self._plugins.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
+                raise error
+        generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
+        return replace(stream, status="failed", error=message, sink_generation=generation)
+
+    async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
+        """Plan the shards of one stream, check its sinks, and return the plan that counts."""
+        plan = await self._ask_source(source, plugins)
+        if not source.declares_fields:
+            await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
+        if is_small_first_run(plugins, source):
+            single = plugins.derive_plugins(replace(plugins.job, hints={**plugins.job.hints, "shards": 1}))
+            whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
+            if published := await publish_small_run(plugins, whole, self._control):
+                self.published = published
+                return whole
+        async with contextlib.AsyncExitStack() as stack:
+            sinks = [
+                await stack.enter_async_context(self._verify_sink(plugins, at)) for at in range(len(plugins.spec.sink))
+            ]
+            for index, sink in enumerate(sinks):
+                if sink.effect is Effect.EXACTLY_ONCE:
+                    self.step = f"sink {plugins.spec.sink[index]['plugin']}"
+                    return await agree_on_plan(plugins, index, sink, plan)
+        return plan
+
+    async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
+        self.step, job = self._source_step, plugins.job
+        source.source_state, source.schema = {}, Schema()
+        source.highest_cursor = None
+        request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
+        shards = await self._control.wait_interruptibly(lambda: source.plan(request))
+        if shards is None:
+            raise PlanInterrupted
+        if any(shard.restarts for shard in shards) and not plugins.can_discard_run:
+            shards = [replace(shard, restarts=False) for shard in shards]
+        check_shard_keys(shards)
+        check_plan_size(shards)
+        schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
+        state = {**source.source_state, **check_rewind(plugins, source.highest_cursor, self._plugins.warn)}
+        return FixedPlan(tuple(shards), job.since, state, schema, (job.stream,) if job.stream else ())
+
+    @contextlib.asynccontextmanager
+    async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:
+        """Create a sink, and compare it with what the mesh knows."""
+        self.step = f"sink {plugins.spec.sink[index]['plugin']}"
+        sink = await plugins.create_sink(index)
+        try:
+            if sink.verifiable:
+                await verify_sink(plugins, index, sink)
+            if plugins.stream_name:
+                place, parents = await sink.find_references(plugins.job.key.task)
+                self._references[index, place] = plugins.stream_name, parents
+            yield sink
+        finally:
+            with contextlib.suppress(Exception):  # the plan is stored whatever happens here
+                await sink.shutdown()
+
+
+async def agree_on_plan(plugins: JobPlugins, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
+    """Return the plan of this run. The first plan stored in the sink wins.
+
+    On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may look
+    different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So the plan
+    is stored in the sink as the position of a shard named "plan", which only one side can move from null.
+    """
+    stored = (await sink.open(plugins.build_sink_context(index, shard="plan"))).position
+    if stored is None:
+        try:
+            await sink.commit(None, Checkpoint(msgspec.to_builtins(plan)))
+        except PositionMoved as moved:
+            stored = moved.position
+    return plan if stored is None else msgspec.convert(stored, FixedPlan)
+
+
+def order_by_references(
+    planned: Sequence[StreamPlan], references: Mapping[tuple[int, str], tuple[str, Sequence[str]]]
+) -> Iterator[StreamPlan]:
+    """Let each stream run after those that it refers to. One reference of each cycle is ignored."""
+    parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not stream.status}
+    for (index, _), (name, places) in references.items():
+        if name in parents:
+            parents[name] |= {references[index, at][0] for at in places if (index, at) in references} & parents.keys()
+    while True:
+        try:
+            graphlib.TopologicalSorter(parents).prepare()
+            break
+        except graphlib.CycleError as error:
+            parent, child = error.args[1][:2]
+            parents[child].remove(parent)
+    return (replace(stream, after=sorted(parents.get(stream.name, ()))) for stream in planned)
+
+
+def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:
+    """Check whether the run has a plan, a cursor and a destination for each stream."""
+    combined = plugins.job.legacy or plugins.spec.combine_streams or plugins.spec.mode == "range"
+    return not combined and source.has_streams(source.options)
+
+
+def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
+    """Return the plugins that plan one of several streams."""
+    state = plugins.job.stream_states.get(stream.name)
+    notes = state.source_state if state and _continues_stream(stream, state) else {}
+    return plugins.derive_plugins(replace(narrow_job(plugins.job, stream, state), notes=notes))
+
+
+def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
+    """Check whether a stream is read from where its last run ended, and not from its beginning."""
+    return state.plan.generation == stream.generation and state.plan.reload >= stream.reload
+
+
+async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
+    """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
+    job, spec = plugins.job, plugins.spec
+    if job.legacy:
+        _check_legacy_spec(plugins)
+    if job.legacy or not streams.needs_source_key(spec, plugins.registry):
+        return plugins
+    stream = streams.choose_stream_settings(
+        spec, "", await source.describe_stream(""), plugins.registry, has_cursor=True
+    )
+    stream = replace(stream, generation=job.generation, task_generation=job.generation)
+    if (state := job.stream_states.get("")) and state.published and state.plan.generation == job.generation:
+        stream = _keep_published_settings(plugins, stream, state.plan)
+    narrowed, since = plugins.derive_plugins(replace(job, stream=stream)), job.since
+    if since is not None and narrowed.spec.incremental is not None:
+        if narrowed.spec.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.spec)):
+            raise Permanent(f"lag needs a key, and {stream.warnings[0]}; set key in [sink], or remove lag", code="key")
+        if not since.inclusive:  # the steward does not know the key
+            since = Since(since.field, *compute_lower_bound(narrowed.spec, since.value))
+    return plugins.derive_plugins(replace(narrowed.job, since=since))
+
+
+def _check_legacy_spec(plugins: JobPlugins) -> None:
+    """Raise Permanent if a task that keeps the output of version 1.0.0 was given settings that would change it."""
+    spec = plugins.spec
+    lag = spec.incremental is not None and spec.incremental.lag
+    if spec.streams or any((lag or table.get("mode") == "upsert") and not table.get("key") for table in spec.sink):
+        raise Permanent(
+            "the task keeps the single key and cursor of version 1.0.0, so it can use neither [streams] nor the keys "
+            f"of the source; once all nodes are upgraded, run `{plugins.format_run_command('--full-refresh')}`",
+            code="options",
+        )
+
+
+async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: str) -> StreamPlan:
+    """Decide the settings and the generation of a stream, and where it starts reading."""
+    job, spec, state = plugins.job, plugins.spec, plugins.job.stream_states.get(name)
+    described = await source.describe_stream(name)
+    field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
+    has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
+    has_cursor |= source.compares_runs
+    stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
+    reset = max((at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name)), default=0)
+    identity = streams.hash_stream_rules(spec, name, plugins.registry)
+    stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
+    stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
+    stream = _choose_generation(plugins, replace(stream, serial=source.resumes_last_run), state)
+    narrowed = streams.narrow_spec(spec, stream, plugins.registry)
+    warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
+    if stream.mode != "incremental":
+        return replace(stream, warnings=warnings)
+    cursor = state.cursor if state and _continues_stream(stream, state) else None
+    if narrowed.incremental is None:
+        return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
+    if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):
+        warnings.append("lag does not apply, because it has no key")
+    return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
+
+
+def _choose_generation(plugins: JobPlugins, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
+    """Continue the generation of the stream, or begin one that is newer than any in its sinks."""
+    job = plugins.job
+    refreshes = job.replaces and job.mode != "full"
+    if state is None:
+        return replace(stream, generation=job.generation, refreshes=refreshes or bool(stream.reset))
+    before = state.plan
+    unchanged = (before.task_generation, before.identity) == (stream.task_generation, stream.identity)
+    pending = before.refreshes and not state.published
+    if unchanged and stream.reset <= before.reset:
+        keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)
+        if state.published and keeps_history:
+            stream = _keep_published_settings(plugins, stream, before)
+        if (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks):
+            return replace(stream, generation=before.generation, refreshes=pending)
+    refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
+    newest = max(before.generation, before.sink_generation if refreshes else 0)
+    return replace(stream, generation=max(newest + 1, job.generation), refreshes=refreshes)
+
+
+def _keep_published_settings(plugins: JobPlugins, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
+    """Return the stream with the key and the cursor that it has published with. Raises Permanent if they are gone."""
+    old_key, new_key = (next((sink.key for sink in plan.sinks if sink.key), []) for plan in (before, stream))
+    if old_key and set(old_key) != set(new_key):
+        change = f"its key has changed from {', '.join(old_key)} to {', '.join(new_key) or 'none'}"
+    elif before.cursor_field and not stream.cursor_field:
+        change = f"it no longer has its cursor field {before.cursor_field!r}"
+    elif (before.mode, stream.mode) == ("incremental", "full"):
+        change = "it no longer has a cursor"
+    else:
+        warnings = stream.warnings if stream.sinks == before.sinks else before.warnings
+        return replace(
+            stream, mode=before.mode, cursor_field=before.cursor_field, sinks=before.sinks, warnings=warnings
+        )
+    command = plugins.format_run_command("--full-refresh", stream.name)
+    raise Permanent(f"{change}; undo that in the source, or run `{command}` to collect it again", code="schema")
+
+
+def _is_required_stream(plugins: JobPlugins, name: str) -> bool:
+    """Only a table that is skipped, or that a pattern selects, may disappear."""
+    return not (streams.is_stream_pattern(name) or streams.merge_stream_rules(plugins.spec, name).skip)
+
+
+def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
+    """Return the last plan of a stream, for a run that does not collect it."""
+    if state is None:
+        return StreamPlan(name, generation=-1, task_generation=-1)
+    return replace(state.plan, cursor=state.cursor, error="", warnings=[], source_state={}, schema="")
+
+
+def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str, str]:
+    """Return a label for each stream whose name differs from another only in case, and "" for all others.
+
+    Many databases and file systems ignore case, so such streams would overwrite each other. A stream keeps its label.
+    """
+    labels = {name: state.plan.label for name, state in plugins.job.stream_states.items()}
+    taken = {name.casefold() for name in labels}
+    for name in sorted(set(names) - labels.keys(), reverse=True):  # the name in lower case comes first
+        sinks = map(plugins.read_sink_options, range(len(plugins.spec.sink)))
+        collides = name.casefold() in taken and not all(sink.is_case_sensitive(options) for sink, options in sinks)
+        labels[name] = f"{name}_{streams.hash_stream_name(name)}" if collides else ""
+        taken.add(name.casefold())
+    return labels
+
+
+def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
+    """Return the tables of `[streams]` that match no stream. Raises Permanent for a name that no run has ever seen.
+
+    A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values.
+    """
+    unmatched = [at for at in plugins.spec.streams if not any(streams.matches_stream(at, name) for name in names)]
+    for pattern in unmatched:
+        if not streams.is_stream_pattern(pattern) and pattern not in plugins.job.stream_states:
+            near = find_nearest_name(pattern, names)
+            hint = f"did you mean {near}?" if near else f"it has: {', '.join(names[:50])}"
+            raise Permanent(f"has no stream {pattern!r}, which [streams] names; {hint}", code="options")
+    return unmatched
+
+
+def check_cursor_field(plugins: JobPlugins, chosen: Sequence[StreamPlan]) -> None:
+    """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
+    spec, section = plugins.spec, plugins.spec.incremental
+    if section is None or any(state.published for state in plugins.job.stream_states.values()):
+        return
+    rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
+    wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
+    if wanting and all(streams.describe_missing_field(section.field) in stream.warnings for stream in wanting):
+        raise Permanent(f"no stream has the field {section.field!r}; correct it in [incremental]", code="field")
+
+
+def check_plan_size(plans: Sequence[ShardPlan]) -> None:
+    """Raise Permanent if the shards do not fit into a message."""
+    encoded = msgspec.msgpack.encode(plans, enc_hook=repr)
+    if (
+        len(plans) > MAX_SHARDS
+        or len(encoded) > MAX_PLAN_BYTES
+        or len(zlib.compress(encoded, 1)) > MAX_COMPRESSED_BYTES
+    ):
+        raise Permanent(
+            f"the plan of {len(plans):,} shards is too large: at most {MAX_SHARDS:,} shards and "
+            f"{MAX_PLAN_BYTES >> 20} MiB, or {MAX_COMPRESSED_BYTES >> 20} MiB when compressed; "
+            "lower limits.shards, choose a larger step, or divide the source among tasks",
+            code="plan",
+        )
+
+
+def check_shard_keys(plans: Sequence[ShardPlan]) -> None:
+    """Raise Permanent unless the keys that a source has given its shards are valid and unique."""
+    keys = [plan.key for plan in plans]
+    for key in keys:
+        if not _SHARD_KEY.fullmatch(key):
+            raise Permanent(
+                f"faulty plugin: {key!r} is not a valid shard key ([A-Za-z0-9._-], 1 to 64 characters)", code="plugin"
+            )
+    if len(set(keys)) != len(keys):
+        raise Permanent("faulty plugin: two shards have the same key", code="plugin")

@@ -1,0 +1,165 @@
+"""Tests a named connection: connects, signs in, and lists the tables, collections or files. It reads no records."""
+
+import asyncio
+import contextlib
+import re
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectError, Permanent, PluginContext, Source, Stream
+from collect_node.plugin.changes import ChangeContext
+from collect_node.plugin.types import INTEGER_RANGES
+from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, JobKey
+from node.execution.host.plugins import JobPlugins
+from node.spec.addresses import choose_change_source
+from node.spec.connections import build_probe_table
+from plugins.row_security import HIDDEN_ROWS
+
+if TYPE_CHECKING:
+    from plugins.sql.reading.source import SqlSource
+
+PROBE_TIMEOUT = 15.0
+"""Seconds. The answer must come before a client gives up."""
+CHANGES_TIMEOUT = 2.0
+MAX_STREAMS = 5000
+TEST, LIST = "test-connection", "list-streams"
+"""The `shard` in the key of a job of the kind "try" that probes a connection."""
+MAX_CURSORS = 12
+MAX_COUNTED_ROWS = 1_000_000
+COUNT_TIMEOUT = 4.0
+_UNREADABLE = {"permission": "the user may not read it", HIDDEN_ROWS: "row-level security hides some of its rows"}
+_CHANGE_TIME = re.compile(
+    r"(last|date|time|row|system)*(updated?|modified|changed|modstamp|mtime)(at|on|date|time|timestamp|ts|utc)*"
+)
+"""Names such as `updated_at` and `LastModifiedDate`, in lower case and without underscores."""
+
+
+def build_probe_job(
+    info: ConnectionInfo, run: str = "try", *, isolated: bool = False, streams: bool, schema: str = ""
+) -> Job:
+    spec = TaskSpec(source=build_probe_table(info, schema), sink=[], tenant=info.tenant, isolated=isolated)
+    key = JobKey("try", run, "try", LIST if streams else TEST)
+    return Job(key=key, tenant=info.tenant, spec=msgspec.json.encode(spec), token=(0, "", 0), legacy=False)
+
+
+async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
+    """Run a job of `build_probe_job`. Raises what the plugins raise."""
+    lists = plugins.job.key.shard == LIST
+    if lists and plugins.source in ("http", "rabbitmq"):
+        raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT) as limit:
+            source_class, context = plugins.prepare_source()
+            if plugins.source == "http":
+                return ConnectionTest(note=await _request_base_url(context))
+            if plugins.source == "lines":
+                listing = ConnectionTest(streams=await _list_objects(context))
+            else:
+                listing = await _list_streams(source_class(), context, plugins.source, in_detail=lists)
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
+    note = f"only the first {MAX_STREAMS:,} are listed" if len(listing.streams) > MAX_STREAMS else ""
+    if lists:
+        return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
+    return ConnectionTest(note=await _describe_change_capture(plugins), read_only=listing.read_only)
+
+
+async def _describe_change_capture(plugins: JobPlugins) -> str:
+    """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
+    connection = plugins.read_connection(plugins.spec.source)
+    if connection and (plugin := choose_change_source({"plugin": plugins.source, "url": connection.info.url})):
+        table = {option: value for option, value in plugins.spec.source.items() if option != "table"}
+        spec = replace(plugins.spec, source=table | {"plugin": plugin})
+        with contextlib.suppress(CollectError, TimeoutError):
+            async with asyncio.timeout(CHANGES_TIMEOUT), contextlib.AsyncExitStack() as stack:
+                source = await plugins.derive_plugins(
+                    replace(plugins.job, spec=msgspec.json.encode(spec))
+                ).create_source()
+                stack.push_async_callback(source.shutdown)
+                await source.preview_changes(ChangeContext())
+                return f"its changes can be followed with {plugin}"
+    return ""
+
+
+async def _list_streams(source: Source[Any], context: PluginContext, plugin: str, *, in_detail: bool) -> ConnectionTest:
+    async with contextlib.AsyncExitStack() as stack:
+        await source.initialize(context)
+        stack.push_async_callback(source.shutdown)
+        try:
+            listing = ConnectionTest(streams=[_describe_stream(stream) for stream in await source.discover()])
+        except Permanent as error:
+            if plugin != "rabbitmq" or context.options.queue not in str(error):
+                raise
+            return ConnectionTest()  # the server has let us look for the queue
+        if in_detail and plugin == "sql":
+            await _add_sql_details(listing, cast("SqlSource", source))
+        elif plugin == "sql":
+            with contextlib.suppress(CollectError):  # a server that only resembles PostgreSQL
+                listing.read_only = await cast("SqlSource", source).explain_read_only()
+        elif in_detail and plugin == "mongodb" and listing.streams:
+            collections = set(await source.list_streams())
+            for stream in listing.streams:
+                stream.skipped = "" if stream.name in collections else "it is a view"
+    return listing
+
+
+def _describe_stream(stream: Stream) -> ConnectionStream:
+    """Propose only a time of change as the cursor: with an id or a time of creation, updates would be missed."""
+    fields, key = stream.schema.fields, list(stream.schema.key)
+    times = [field.name for field in fields if field.type.kind in ("timestamp", "datetime")]
+    others = [field.name for field in fields if field.type.kind == "date" or field.type.kind in INTEGER_RANGES]
+    cursor = next((name for name in times if _CHANGE_TIME.fullmatch(name.lower().replace("_", ""))), None)
+    cursors = sorted([*times, *others], key=lambda name: name != cursor)[:MAX_CURSORS]
+    return ConnectionStream(name=stream.name, records=stream.records, key=key, cursor=cursor, cursors=cursors)
+
+
+async def _add_sql_details(listing: ConnectionTest, source: "SqlSource") -> None:
+    """Add the other schemas. As time allows, find the tables that may not be read, and count those without estimate."""
+    listing.schemas = await source.list_other_schemas()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(COUNT_TIMEOUT):
+            sizes: dict[str, int] = {}
+            with contextlib.suppress(CollectError):
+                sizes = await source.measure_tables()
+            for stream in listing.streams:
+                stream.bytes = sizes.get(stream.name)
+                try:
+                    count = await source.count_small_table(stream.name, 0 if stream.records else MAX_COUNTED_ROWS)
+                    stream.records = stream.records or count
+                except CollectError as error:
+                    stream.skipped = _UNREADABLE.get(error.code, "")
+
+
+async def _request_base_url(context: PluginContext) -> str:
+    """Request the base URL. Many APIs have nothing there, so only a refusal or a fault of the server is an error."""
+    from yarl import URL
+
+    from plugins.http.client import HttpClient
+    from plugins.http.fetch import HttpRequest
+    from plugins.http.template import render_template
+
+    options = context.options
+
+    def build_request(credentials: Any) -> HttpRequest:
+        values = {"token": credentials.token if credentials else None}
+        headers = {**(credentials.headers if credentials else {}), **render_template(options.headers, values)}
+        url = URL(options.url).update_query(render_template(options.params, values))
+        return HttpRequest(method="GET", url=url, headers=headers)
+
+    response = await HttpClient(context, options.auth).send_request(build_request)
+    if response.status in (401, 403) or response.status >= 500:
+        raise Permanent(response.summary, code="http")
+    return f"the base URL answers {response.status}, which does not prove the credentials" * (response.status >= 400)
+
+
+async def _list_objects(context: PluginContext) -> list[ConnectionStream]:
+    from plugins.files.stores.address import open_location
+
+    with contextlib.closing(await open_location(context)) as location:
+        return [ConnectionStream(name=name) for name in await asyncio.to_thread(location.list_names, MAX_STREAMS + 1)]

@@ -1,0 +1,358 @@
+"""Writes what a site delivers to the real sink. `deliveries` describes the protocol.
+
+The receiver keeps no state. The identity in the sink names the site's newest run, and the position of that run is the
+`Head`. A sink that is not `verifiable` can only be asked about the run that is being delivered.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Checkpoint,
+    Effect,
+    Permanent,
+    Position,
+    PositionMoved,
+    Retryable,
+    RunSummary,
+    Sink,
+    SinkContext,
+    SinkHistory,
+)
+from collect_node.plurals import format_count
+from node.core.protocol.jobs import DeadLetter
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import to_json_batch
+from node.execution.pipeline.sinks import ShardSink
+from node.remote import deliveries as wire
+from node.remote.pacing import Pacer
+from node.remote.site_rules import SiteRules, add_site, add_site_to_key
+from node.remote.spool import Spool
+from node.remote.streams import FrameReader, SessionEnd
+from node.spec.effective import decode_spec
+from plugins.encoding.batches import decode_site_batch
+from plugins.masking import mask_text
+from plugins.registry import format_plugin_error
+from state.facts import StreamPlan
+
+MAX_UNCOMMITTED_WEIGHT = 512 << 20
+"""The bytes of memory that the records of one commit may take, unless the sink can `flush`."""
+_DATA_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+"""What a sink raises for data that no source gives. Another attempt would fail in the same way."""
+_FIELD_WEIGHT = 200
+"""The bytes of memory that a field of a schema takes."""
+_SHARD = "0"
+
+
+class SiteIdentity(msgspec.Struct, frozen=True):
+    """The run of a site that began last, as (generation, number), and the head and the published run at that time."""
+
+    run: tuple[int, int] = (0, 0)
+    head_run: tuple[int, int] = (0, 0)
+    after: str = ""
+    published: str = ""
+    sequence: int = 0
+
+
+class _SessionEnded(Exception):
+    """The receiver has sent an answer after which the site must open a new session."""
+
+
+def make_site_task_id(task: str, site: str) -> str:
+    """Return the id under which sinks know the records of one site."""
+    return f"{task}-{hashlib.blake2b(site.encode(), digest_size=6).hexdigest()}"
+
+
+def _format_run(number: int) -> str:
+    return f"s{number:012d}"
+
+
+def _parse_run(run: str) -> int:
+    return int(run[1:]) if run[1:].isdecimal() else 0
+
+
+def _decode_head(position: Position) -> wire.Head | None:
+    return None if position is None else msgspec.convert(position, wire.Head)
+
+
+def _mask_reason(letter: DeadLetter, secrets: frozenset[str]) -> DeadLetter:
+    """Never mask what the site has sent itself: that would tell it whether it has guessed a secret."""
+    sent = f"{letter.stream} {letter.record}"
+    return replace(letter, reason=mask_text(letter.reason, secrets)) if mask_text(sent, secrets) == sent else letter
+
+
+class DeliveryReceiver:
+    """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
+
+    def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
+        assert plugins.process_host.ask is not None
+        reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
+        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
+        self._task_plugins = plugins
+        earlier_specs = [decode_spec(text.encode()) for text in plugins.job.notes.get("earlier_specs", ())]
+        self._rules = SiteRules(plugins.spec, plugins.registry, earlier_specs)
+        self._run: _ReceivedRun | None = None
+        self._pacer = Pacer(plugins.job.site)
+
+    async def receive_deliveries(self) -> None:
+        """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
+        try:
+            with contextlib.suppress(_SessionEnded), self._pacer.take_part():
+                while not isinstance(message := await self._session.receive(), wire.End | None):
+                    await self._handle_message(message)
+                    await asyncio.sleep(0)  # other sites share the event loop
+        except PositionMoved:
+            raise Retryable("another delivery of the site has written to the sink meanwhile", code="conflict") from None
+        except _DATA_ERRORS as error:
+            reason = f"it cannot take what the site has sent ({format_plugin_error(error)})"
+            raise Permanent(reason, code="malformed") from None
+        finally:
+            await self._close_run()
+            await self._session.flush()
+
+    async def _handle_message(self, message: wire.Begin | wire.Write | wire.Commit | wire.Publish) -> None:
+        if isinstance(message, wire.Begin):
+            await self._close_run()
+            self._rules.check_run(message.run)
+            self._run = _ReceivedRun(self._task_plugins, message, self._session, self._rules, self._pacer)
+            await self._run.check_head()
+        elif self._run is None:
+            raise Permanent("a delivery must begin with its run", code="malformed")
+        elif isinstance(message, wire.Write):
+            await self._run.write_batch(message)
+        elif isinstance(message, wire.Commit):
+            await self._run.commit(message)
+        else:
+            await self._run.publish(message)
+            await self._close_run()
+
+    async def _close_run(self) -> None:
+        run, self._run = self._run, None
+        if run is not None:
+            await run.close()
+
+
+class _ReceivedRun:
+    """The part of one run that arrives in one session."""
+
+    def __init__(
+        self,
+        plugins: JobPlugins,
+        begin: wire.Begin,
+        session: SessionEnd[wire.SiteMessage],
+        rules: SiteRules,
+        pacer: Pacer,
+    ) -> None:
+        job, run = plugins.job, begin.run
+        self._begin, self._run, self._session, self._rules = begin, run, session, rules
+        self._pacer = pacer
+        stream = StreamPlan(run.stream, label=run.label) if run.stream else None
+        key = replace(job.key, task=make_site_task_id(job.key.task, job.site), run=_format_run(run.number))
+        self._plugins = plugins.derive_plugins(
+            replace(job, key=key, stream=stream, mode=run.task_mode, generation=run.generation)
+        )
+        self._plugins.key = job.key  # for logs and alerts
+        self._context = replace(
+            self._plugins.build_sink_context(0, shard=_SHARD),
+            key=add_site_to_key(run.key),
+            mode=run.mode,
+            replaces=run.replaces,
+            changes=run.changes,
+            version_field=run.version_field,
+        )
+        errors = plugins.spec.errors
+        self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
+        self._sink: ShardSink | None = None
+        self._head = wire.Head(id=begin.after)
+        self._identity: SiteIdentity | None = None
+        """To be stored before the run is opened."""
+        self._is_open = self._is_closed_for_commits = False
+        self._records = self._weight = 0
+        self._spool: Spool | None = None
+        """Set once the sink holds as much of a transaction as it can without a `flush`."""
+
+    # ---- the head
+
+    async def check_head(self) -> None:
+        """End the session with a `Mismatch` unless the sink is where the site expects it."""
+        plugin, spec = await self._plugins.create_sink(0), self._plugins.spec
+        self._sink = ShardSink(plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None)
+        self._sink.after_reject = self._pacer.end_step
+        if plugin.verifiable:
+            await self._check_history(plugin)
+        elif not self._begin.only_checks:
+            await self._check_position(plugin)
+
+    async def _check_history(self, plugin: Sink) -> None:
+        begin, run, this = self._begin, self._run, (self._run.generation, self._run.number)
+        history = await plugin.read_history(self._context.task)
+        identity = msgspec.json.decode(history.identity or "{}", type=SiteIdentity)
+        published = (history.generation, _parse_run(history.run))
+        head = await self._find_head(plugin, [identity.run, identity.head_run, published])
+        newest = max(identity.run, published)
+        has_begun = identity.run == this != (head.generation, head.run)
+        if has_begun and (identity.after, identity.published) == (begin.after, history.run):
+            self._head = wire.Head(id=begin.after, sequence=identity.sequence)  # the first commit did not arrive
+            return
+        starts_over = begin.starts_generation and run.generation > newest[0]
+        continues = head.id == begin.after and published[1] >= begin.published
+        if this < newest or not (continues or starts_over or begin.accepts):
+            is_published = published >= (head.generation, head.run)
+            self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
+            raise _SessionEnded
+        self._head = head
+        hides_commits = plugin.stages_runs and run.mode != "upsert" and not run.changes
+        self._is_closed_for_commits = hides_commits and published == this
+        if identity.run != this:
+            self._identity = SiteIdentity(this, (head.generation, head.run), begin.after, history.run, head.sequence)
+            await self._check_published(plugin, history)
+
+    async def _find_head(self, plugin: Sink, runs: list[tuple[int, int]]) -> wire.Head:
+        for generation, number in sorted({run for run in runs if run[1]}, reverse=True):
+            context = replace(self._context, generation=generation, run=_format_run(number))
+            if head := _decode_head((await plugin.verify_shards(context, [_SHARD], discard=False)).get(_SHARD)):
+                return head
+        return wire.Head()
+
+    async def _check_published(self, plugin: Sink, history: SinkHistory) -> None:
+        if self._run.task_mode != "full" and history.run and history.generation == self._run.generation:
+            accepts = self._begin.accepts or self._context.consumed
+            if missing := await plugin.verify_published(self._context.task, accept=accepts):
+                raise Permanent(f"published records are missing: {missing}", code="sink-behind")
+
+    async def _check_position(self, plugin: Sink) -> None:
+        begin, run = self._begin, self._run
+        if plugin.effect is Effect.AT_LEAST_ONCE:  # it stores no position
+            return
+        if head := _decode_head((await self._open_sink()).position):
+            self._head = head
+        if not begin.accepts and (head.id != begin.after if head else not begin.starts_run):
+            self._end_with_mismatch(head or wire.Head(), is_published=True, newest=(run.generation, run.number))
+
+    def _end_with_mismatch(self, head: wire.Head, *, is_published: bool, newest: tuple[int, int]) -> None:
+        self._session.send(wire.Mismatch(head, is_published, *newest))
+        raise _SessionEnded
+
+    # ---- records
+
+    async def _open_sink(self) -> ShardSink:
+        assert self._sink is not None
+        if not self._is_open:
+            this = self._run.generation, self._run.number
+            if self._is_closed_for_commits:
+                self._end_with_mismatch(self._head, is_published=True, newest=this)
+            if self._identity is not None:
+                await self._sink.plugin.write_identity(self._context.task, msgspec.json.encode(self._identity).decode())
+            self._sink.position, self._is_open = (await self._sink.plugin.open(self._context)).position, True
+            stored = _decode_head(self._sink.position)
+            if stored is not None and self._sink.plugin.verifiable and stored.id != self._head.id:
+                raise PositionMoved(None)
+        return self._sink
+
+    async def write_batch(self, write: wire.Write) -> None:
+        if self._spool is not None:
+            self._spool.append_write(write)
+        elif await self._write_to_sink(write):
+            self._spool = Spool()
+
+    async def _write_to_sink(self, write: wire.Write) -> bool:
+        """Returns whether the sink must be flushed before it takes more."""
+        self._pacer.begin_step()
+        batch, weight = decode_site_batch(write.batch, write.number)
+        self._rules.check_batch(self._run, batch)
+        self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
+        continues = batch.change is not None and batch.change.continues
+        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.job.site)
+        await self._pacer.end_step()
+        sink = await self._open_sink()
+        self._pacer.begin_step()
+        if not sink.plugin.typed:
+            batch = to_json_batch(batch, self._plugins.count_changed_values)
+        self._records += await sink.write(batch, self._letters)
+        await self._pacer.end_step()
+        if continues and self._run.mode == "upsert" and type(sink.plugin).flush is not Sink.flush:
+            return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
+        if self._weight > MAX_UNCOMMITTED_WEIGHT:
+            remedy = "lower limits.batch_bytes, and run the task with --full-refresh for this site"
+            raise Permanent(f"a commit needs more than {MAX_UNCOMMITTED_WEIGHT:,} bytes; {remedy}", code="malformed")
+        return False
+
+    async def _write_spool(self, spool: Spool, sink: ShardSink) -> None:
+        is_full, self._spool = True, None
+        with contextlib.closing(spool):
+            for write in spool.iter_writes():
+                if is_full:
+                    while refused := await sink.commit(None):
+                        self._records -= refused
+                    self._weight = 0
+                is_full = await self._write_to_sink(write)
+
+    async def commit(self, commit: wire.Commit) -> None:
+        sink, run, before = await self._open_sink(), self._run, self._head
+        if self._spool is not None:
+            await self._write_spool(self._spool, sink)
+        elif commit.may_wait and not sink.plugin.needs_commit and self._weight < MAX_UNCOMMITTED_WEIGHT // 4:
+            return
+        earlier = before.records if (before.generation, before.run) == (run.generation, run.number) else 0
+        head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
+        while True:
+            self._report_refusals(stops=sink.plugin.effect is Effect.EXACTLY_ONCE)
+            head = replace(head, records=earlier + self._records, state=commit.state)
+            if not (refused := await sink.commit(Checkpoint(msgspec.to_builtins(head)))):
+                break
+            self._records -= refused
+        self._session.send(wire.Committed(head.id, head.sequence, len(self._letters.uncommitted)))
+        self._head, self._records, self._weight, self._letters.uncommitted = head, 0, 0, []
+        self._report_notices()
+        await self._session.flush()
+
+    def _report_refusals(self, *, stops: bool) -> None:
+        """Send the new dead letters. They must be stored before the commit, unless the sink has the rest already."""
+        excused = set(self._begin.excused)
+        new = [letter for letter in self._letters.uncommitted if tuple(letter.position) not in excused]
+        for letter in new:
+            self._session.send(wire.Refusal(_mask_reason(letter, frozenset(self._plugins.secret_values))))
+        if new and stops:
+            raise _SessionEnded
+
+    def _report_notices(self) -> None:
+        if notices := self._plugins.take_notices():
+            changed = [f"{reason} ({format_count(count, 'value')})" for reason, (count, *_) in notices.changed.items()]
+            if text := "; ".join((*notices.warnings, *changed)):  # a site keeps only the last notice of a stream
+                self._session.send(wire.SinkNotice(text))
+
+    async def publish(self, publish: wire.Publish) -> None:
+        assert self._sink is not None
+        if self._sink.plugin.verifiable and not 0 < self._head.run == self._run.number:
+            raise Permanent("a run must have a commit before it is published", code="malformed")
+        await self.close()
+        self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
+        await self._sink.plugin.publish(_summarize_run(self._context, self._head.records))
+        self._report_notices()
+        self._session.send(wire.Published(publish.id, bool(self._head.records)))
+
+    async def close(self) -> None:
+        if self._spool is not None:
+            self._spool.close()
+        sink, self._sink = self._sink, None
+        if sink is not None:
+            with contextlib.suppress(Exception):  # nothing that is committed depends on it
+                await sink.plugin.shutdown()
+
+
+def _summarize_run(context: SinkContext, records: int) -> RunSummary:
+    return RunSummary(
+        task=context.task,
+        run=context.run,
+        generation=context.generation,
+        shards=(_SHARD,),
+        records=records,
+        replaces=context.replaces,
+        key=context.key if context.mode == "upsert" else (),
+    )

@@ -1,0 +1,50 @@
+"""Decides whether the repair of a stream could destroy data, so that the user must confirm it."""
+
+from collect_node.schema.diff import StreamDiff
+from collect_node.schema.losses import Loss
+from node.execution.host.plugin_calls import ComparedTask
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.empty_input import trusts_empty_input
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms
+
+
+async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences: StreamDiff) -> Loss | None:
+    """Return what a repair of these differences would destroy, if that is more than the faults of a copy.
+
+    Args:
+        plugins: Those of the compared task, narrowed to the stream.
+        task: The compared task.
+        differences: The rows of the source, and the differences.
+
+    """
+    table = plugins.spec.sink[differences.sink]
+    place = differences.name or str(
+        table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
+    )
+    identity = None
+    if plugins.registry.get_sink(str(table["plugin"])).verifiable:
+        identity = decode_identity((await plugins.read_sink_content(differences.sink)).history.identity)
+        if effect := _explain_foreign_copy(plugins, task, identity):
+            return Loss(
+                effect=effect, tables=(place,), rows=differences.missing + differences.extra + differences.changed
+            )
+    if differences.extra and task.is_command and identity is not None and identity.keeps_rows:
+        effect = "the repair would delete rows that the copy keeps although the source no longer has them"
+        alternative = "to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'"
+        return Loss(effect=effect, tables=(place,), rows=differences.extra, alternative=alternative)
+    if differences.extra and not differences.rows and not trusts_empty_input(plugins.spec, plugins.registry):
+        effect = "the repair would delete all rows, because the input is empty"
+        return Loss(effect=effect, tables=(place,), rows=differences.extra)
+    return None
+
+
+def _explain_foreign_copy(plugins: JobPlugins, task: ComparedTask, identity: TaskIdentity | None) -> str:
+    if identity is None and task.legacy:
+        return ""
+    if identity is None or not (identity.created_ms in task.created_ms or identity.request == task.request):
+        if task.is_command:
+            return "the repair would overwrite data that `collect copy` has not copied from this source"
+        return "the repair would overwrite data that this task was not the last to write"
+    if task.is_command and identity.transforms != hash_transforms(plugins.spec):
+        return "the repair would overwrite a copy that was made with other transforms, which may have masked its values"
+    return ""

@@ -1,0 +1,145 @@
+"""The job of the kind "serve": runs one instance of a sink for a `RemoteSink` on another node.
+
+It has the secrets, folders and network rules of this node. When its caller is gone, it shuts the sink down, which
+discards the uncommitted records.
+"""
+
+import contextlib
+import inspect
+import operator
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, PositionMoved, Record, RecordError, RecordsRefused, Sink
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.secrets import mask_secrets, replace_surrogates
+from node.remote import sink_calls
+from node.remote.sink_calls import (
+    RefusedRecord,
+    SentBatch,
+    SinkFailure,
+    SinkReply,
+    SinkRequest,
+    SinkState,
+    encode_value,
+)
+from node.remote.streams import FrameReader, SessionEnd
+from plugins.encoding.batches import decode_builtins
+
+_COMMITS = ("commit", "flush", "commit_and_publish", "publish")
+"""These are never interrupted; see `pipeline`."""
+
+
+class SinkServer:
+    """`describe_error` returns the fields of a job report for an error."""
+
+    def __init__(
+        self, plugins: JobPlugins, control: JobControl, describe_error: Callable[[Exception], dict[str, Any]]
+    ) -> None:
+        self._plugins, self._control, self._describe_error = plugins, control, describe_error
+        self._sink: Sink | None = None
+        self._is_open = False
+        self._received: dict[int, Sequence[Record]] = {}
+        """The records that the sink may still refuse, by the number of their request."""
+        self._readings: dict[int, AsyncGenerator[Batch, None]] = {}
+
+    async def serve_requests(self) -> None:
+        """Answer requests until the caller is gone or the job must stop."""
+        ask, reader = (
+            self._plugins.process_host.ask,
+            FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES),
+        )
+        assert ask is not None
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.job.key.run, reader)
+        try:
+            while (request := await session.receive()) is not None:
+                self._control.shielded = request.method in _COMMITS
+                session.send(await self._answer_request(request))
+                self._control.shielded = False
+                del request  # free it before the next one arrives
+            await session.flush()
+        finally:
+            self._control.close()
+            await self._close_sink()
+
+    async def _answer_request(self, request: SinkRequest) -> SinkReply:
+        batch = None
+        try:
+            batch = None if request.batch is None else request.batch.to_batch()
+            reply = await self._call_sink(request, decode_builtins(request.arguments), batch)
+        except PositionMoved as moved:
+            reply = SinkReply(encode_value(moved.position), has_moved=True)
+        except (RecordError, RecordsRefused) as refusal:
+            errors = [refusal] if isinstance(refusal, RecordError) else refusal.errors
+            reply = SinkReply(refused=self._locate_records(errors, request.number, batch.records if batch else ()))
+        except Exception as error:  # noqa: BLE001 -- the caller reports it
+            reply = SinkReply(failure=msgspec.convert(self._describe_error(error), SinkFailure))
+        if (sink := self._sink) is not None:
+            is_full = self._is_open and sink.needs_commit
+            reply.state = SinkState(sink.typed, sink.effect, sink.verifiable, sink.refuses_at_commit, bool(is_full))
+        reply.notices = self._plugins.take_notices()
+        return reply
+
+    async def _call_sink(self, request: SinkRequest, given: dict[str, Any], batch: Batch | None) -> SinkReply:
+        result = None
+        match request.method:
+            case sink_calls.CREATE:
+                self._sink = await self._plugins.create_sink(given["index"])
+            case sink_calls.NEXT_BATCH:
+                if (rows := await anext(self._readings[given["reading"]], None)) is not None:
+                    return SinkReply(batch=SentBatch.from_batch(rows))
+                del self._readings[given["reading"]]
+            case sink_calls.END_READING:
+                await self._readings.pop(given["reading"]).aclose()
+            case "shutdown":
+                await self._close_sink()
+            case method:
+                arguments = {name: sink_calls.convert_value(method, name, value) for name, value in given.items()}
+                result = await self._call_method(request, arguments, batch)
+        return SinkReply(encode_value(result))
+
+    async def _call_method(self, request: SinkRequest, arguments: dict[str, Any], batch: Batch | None) -> Any:
+        """Pass positional arguments as such, because a plugin may have given them other names."""
+        method, sink = request.method, self._sink
+        assert sink is not None
+        if method == "read_copy":
+            self._readings[request.number] = sink.read_copy(arguments["copy"], arguments["selection"])
+            return request.number
+        if method == "repair_copy":
+            arguments["repair"] = replace(arguments["repair"], rows=batch)
+        elif batch is not None:
+            arguments["batch"] = batch
+        bound = inspect.signature(getattr(Sink, method)).bind(sink, **arguments)
+        result = await operator.methodcaller(method, *bound.args[1:], **bound.kwargs)(sink)
+        self._is_open |= method == "open"
+        if method == "write" and batch is not None and sink.refuses_at_commit:
+            self._received[request.number] = batch.records
+        elif method in ("commit", "flush"):
+            self._received = {}
+        return result
+
+    def _locate_records(
+        self, errors: Sequence[RecordError], number: int, current: Sequence[Record]
+    ) -> list[RefusedRecord]:
+        """Find each record by its identity, or else an equal one in the current batch."""
+        batches = {number: current} if current else self._received
+        places = {id(record): (at, index) for at, records in batches.items() for index, record in enumerate(records)}
+        refused = []
+        for error in errors:
+            if (place := places.get(id(error.record))) is None:
+                place = (number, current.index(error.record)) if error.record in current else (0, 0)
+            reason = replace_surrogates(mask_secrets(error.reason, self._plugins.secret_values))
+            refused.append(RefusedRecord(*place, reason, error.code))
+        return refused
+
+    async def _close_sink(self) -> None:
+        sink, self._sink, self._received = self._sink, None, {}
+        async with contextlib.AsyncExitStack() as stack:
+            if sink is not None:
+                stack.push_async_callback(sink.shutdown)
+            while self._readings:
+                stack.push_async_callback(self._readings.popitem()[1].aclose)

@@ -1,0 +1,92 @@
+"""Runs the `[[steps]]` of a task in order, after its run was published."""
+
+import asyncio
+import re
+from collections.abc import Callable
+
+from collect_node.plugin import Permanent, Retryable
+from collect_node.schema.spec import StepSpec
+from node.core.protocol.jobs import JobReport
+from node.execution.host.environment import read_original_variables
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.secrets import VARIABLE_PREFIX, mask_secrets
+from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql_sinks
+from plugins.bridges.step import ProgramStep
+
+MAX_SHOWN_OUTPUT = 850
+"""Characters of a program's output in an error. The whole error has at most `job.MAX_MESSAGE_LENGTH`."""
+_COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
+
+
+class StepRunner:
+    """`done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them."""
+
+    def __init__(self, plugins: JobPlugins, emit: Callable[[JobReport], None]) -> None:
+        self._plugins, self._emit = plugins, emit
+        self.done: int = plugins.job.resume or 0
+        self.label = ""
+        """Names the current step in errors."""
+
+    async def run_steps(self) -> bool:
+        """Run the steps that remain. Returns True, or raises the error of the first step that fails."""
+        job, steps = self._plugins.job, self._plugins.spec.steps
+        for step in steps[self.done :]:
+            self.label = f"the records are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
+            self._emit(
+                JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, position=self.done)
+            )
+            try:
+                await (self._run_sql(step) if step.program is None else self._run_program(step))
+            except TimeoutError:
+                raise Retryable(_describe_timeout(step), code="timeout") from None
+            self.done += 1
+        return True
+
+    async def _run_sql(self, step: StepSpec) -> None:
+        plugins = self._plugins
+        (index,) = list_sql_sinks(plugins.spec, plugins.registry)
+        connection = plugins.read_connection(table := plugins.spec.sink[index])
+        allowed = plugins.job.as_caller or (connection is not None and connection.spec.allow_sql)
+        if reason := explain_forbidden_sql(table, isolated=plugins.spec.isolated, allowed=allowed):
+            raise Permanent(reason, code="permission")
+        sink = await plugins.create_sink(index)
+        try:
+            async with asyncio.timeout(step.timeout):
+                await sink.execute_sql(step.sql or "", step.timeout)
+        except Permanent as error:
+            if error.code == "source-missing":  # a table that the step names, not the source of the task
+                error.code = "query"
+            raise
+        finally:
+            await sink.shutdown()
+
+    async def _run_program(self, step: StepSpec) -> None:
+        plugins, program = self._plugins, ProgramStep()
+        await plugins.initialize_plugin(program, build_program_table(step))
+        variables = {
+            "COLLECT_TASK": plugins.spec.name or plugins.job.key.task,
+            "COLLECT_TENANT": plugins.job.tenant,
+            "COLLECT_RUN": plugins.job.sink_run,
+            "COLLECT_RECORDS": str(plugins.job.records),
+        }
+        if plugins.job.as_caller:
+            own = {name: value for name, value in read_original_variables().items() if name not in step.env}
+            variables = {name: value for name, value in own.items() if not name.startswith(VARIABLE_PREFIX)} | variables
+        try:
+            async with asyncio.timeout(step.timeout):
+                await program.run_program(variables)
+        except (Retryable, TimeoutError) as error:
+            reason, code = (
+                (str(error), error.code) if isinstance(error, Retryable) else (_describe_timeout(step), "timeout")
+            )
+            raise Retryable(reason + self._format_output(program.output), code=code) from None
+
+    def _format_output(self, output: bytes) -> str:
+        """Return the end of the output on one line. Mask secrets first, because the cut may go through one."""
+        text = mask_secrets(_COLOUR.sub("", output.decode(errors="replace")), self._plugins.secret_values)
+        line = " | ".join(filter(None, (" ".join(part.split()) for part in text.splitlines())))
+        return f"; output: {'…' * (len(line) > MAX_SHOWN_OUTPUT)}{line[-MAX_SHOWN_OUTPUT:]}" if line else ""
+
+
+def _describe_timeout(step: StepSpec) -> str:
+    return f"took longer than {step.timeout:g} s; if it needs longer, raise its timeout"

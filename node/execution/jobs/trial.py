@@ -1,0 +1,282 @@
+"""Reads the first records of a source and sends them through the transforms. It opens no sink."""
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import CollectContext, Field, Permanent, Range, Record, Schema, ShardPlan, Since, Source
+from collect_node.plugin.changes import ChangeContext
+from collect_node.plugin.data import SelectorMatches
+from collect_node.plugin.values import infer_type
+from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import StreamStatus
+from node.core.protocol.jobs import Job, JobKey
+from node.core.stream_view import describe_stream_plan
+from node.execution.host.change_rules import build_change_context
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.loop import JobControl
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import close_stream, to_json_batch
+from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
+from node.execution.jobs.planning import (
+    RunPlanner,
+    collects_several_streams,
+    find_unmatched_patterns,
+    narrow_to_only_stream,
+    narrow_to_stream,
+)
+from node.execution.pipeline.change_transforms import create_transforms
+from node.execution.pipeline.shared_names import bind_shared_names
+from node.execution.pipeline.transforms import check_batch_type
+from node.spec.effective import compute_lower_bound
+
+TRIAL_TIMEOUT = 15.0
+"""Seconds that the source gets on a node. The answer must come before a client gives up."""
+MAX_RECORDS, MAX_FIELDS, MAX_REASONS, MAX_VALUE_LENGTH = 5, 100, 10, 200
+"""Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
+QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
+STREAM_HINT = "sample_stream"
+"""The hint of a trial's job that names the stream to read."""
+
+
+class Sample(msgspec.Struct, kw_only=True):
+    """The first records as the sinks would get them.
+
+    `fields`: name -> type. `left_out`: reason -> number. `note`: why there are not more records.
+    `columns`: for each sink with typed columns, by its plugin: field -> the type that it would store.
+    `streams`: how each stream would be collected. `stream`: the one from which the records are.
+    `warnings`: how a run could harm the source, and the selectors that find nothing.
+    `selectors`: what each selector of a crawl has found.
+    """
+
+    source: str
+    shards: int = 0
+    fields: dict[str, str] = {}
+    records: list[Record] = []
+    left_out: dict[str, int] = {}
+    note: str = ""
+    sinks: list[str] = []
+    streams: list[StreamStatus] = []
+    stream: str = ""
+    columns: dict[str, dict[str, str]] = {}
+    warnings: list[str] = []
+    selectors: list[SelectorMatches] = []
+
+
+def build_trial_job(data: bytes, run: str = "try") -> Job:
+    """Build the job that tries this canonical spec. It reads what a first run would."""
+    spec = msgspec.json.decode(data, type=TaskSpec)
+    since = None if spec.incremental is None else Since(spec.incremental.field, *compute_lower_bound(spec, None))
+    wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
+    return Job(
+        key=JobKey("try", run, "try"), tenant=spec.tenant, spec=data, token=(0, "", 0),
+        mode=spec.mode, range=wanted, since=since, rate=spec.limits.rate, legacy=False,
+    )  # fmt: skip
+
+
+async def read_sample(
+    plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = ""
+) -> Sample:
+    """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise.
+
+    `stream`: the one to read, if there are several. By default the first that has records.
+    """
+    result = Sample(source=plugins.source)
+    try:
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
+            source = await plugins.create_source()
+            stack.push_async_callback(source.shutdown)
+            if plugins.captures_changes:
+                await _sample_tables(result, source, plugins, stream, max_records)
+            else:
+                await _sample_streams(result, source, plugins, stream, max_records, queues=queues)
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        if not (result.records or result.left_out or any(each.tried for each in result.selectors)):
+            raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
+        result.note = f"No more records came within {timeout:g} seconds."
+    del result.records[max_records:]
+    result.warnings += [
+        f"{each.name}: the selector {each.selector!r} finds nothing"
+        for each in result.selectors
+        if each.tried and not each.hits
+    ]
+    return result
+
+
+async def _sample_streams(
+    result: Sample, source: Source, plugins: JobPlugins, stream: str, max_records: int, *, queues: bool
+) -> None:
+    await source.check_connection()
+    for narrowed in await _narrow_to_streams(result, source, plugins, stream):
+        plans = await source.plan(narrowed.build_request())
+        result.stream, result.shards = narrowed.stream_name, len(plans)
+        if queues or plugins.replayable:
+            try:
+                await _fill_sample(result, source, narrowed, plans, max_records)
+            finally:  # also when the time is up
+                result.selectors += source.list_selector_matches()
+        else:
+            result.note = QUEUE_NOTE
+        if result.records:
+            break
+
+
+async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
+    """Sample a source that `captures_changes`. Its `collect` would create objects on the server, such as a slot."""
+    changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
+    preview, modes = await source.preview_changes(changes), ["upsert" if changes.mirrors else "append"]
+    find_unmatched_patterns(plugins, [*preview.keys])
+    await bind_shared_names(plugins, [*preview.keys])
+    result.shards, result.warnings = 1, preview.warnings
+    result.streams = [
+        StreamStatus(name=name, state="skipped")
+        if changes.get_rules(name).skip
+        else StreamStatus(name=name, state="pending", mode="incremental", write_modes=modes, key=key)
+        for name, key in preview.keys.items()
+    ]
+    tables = [stream.name for stream in result.streams if stream.state == "pending" and wanted in ("", stream.name)]
+    if wanted and not tables:
+        raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
+    for table in tables:
+        result.stream = table
+        await _fill_sample(result, source, plugins, [ShardPlan(key="0")], max_records, changes)
+        if result.records:
+            break
+
+
+async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins, wanted: str) -> Iterable[JobPlugins]:
+    """List the streams in `result`, and return the plugins of each that may give the sample."""
+    if not collects_several_streams(plugins, source):
+        if wanted:
+            raise Permanent("has a single stream; leave out --stream", code="options")
+        await bind_shared_names(plugins)
+        narrowed = await narrow_to_only_stream(plugins, source)
+        result.streams = [describe_stream_plan(narrowed.job.stream)] if narrowed.job.stream else []
+        return [narrowed]
+    chosen = await RunPlanner(
+        plugins, JobControl(), lambda error, _: (mask_secrets(str(error), plugins.secret_values), False)
+    ).choose_streams(source)
+    result.streams = [*map(describe_stream_plan, chosen)]
+    readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
+    errors = [
+        f"stream {stream.name}: {stream.error}" for stream in chosen if stream.error and wanted in ("", stream.name)
+    ]
+    if errors and not readable:
+        raise Permanent(errors[0], code="stream")
+    if wanted and not readable:
+        raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
+    return (narrow_to_stream(plugins, stream) for stream in readable)
+
+
+async def read_short_sample(plugins: JobPlugins) -> Sample:
+    """Read a sample for the API, in which each value is a short text without secrets."""
+
+    def format_value(value: Any) -> str:
+        if not isinstance(value, str):
+            value = msgspec.json.encode(value, enc_hook=repr).decode()
+        masked = replace_surrogates(mask_record(value, plugins.secret_values))
+        return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
+
+    stream = str(plugins.job.hints.get(STREAM_HINT, ""))
+    result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False, stream=stream)
+    names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
+    result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
+    result.columns = {
+        sink: {short: format_value(columns[name]) for name, short in names.items()}
+        for sink, columns in result.columns.items()
+    }
+    result.records = [
+        {short: format_value(record[name]) for name, short in names.items() if record.get(name) is not None}
+        for record in result.records
+    ]
+    result.warnings = [*map(format_value, result.warnings[:MAX_FIELDS])]
+    result.selectors = [
+        SelectorMatches(
+            format_value(each.name), format_value(each.selector), each.hits, each.tried, format_value(each.example)
+        )
+        for each in result.selectors[:MAX_FIELDS]
+    ]
+    result.left_out = {format_value(reason): count for reason, count in result.left_out.items()}
+    return result
+
+
+async def _fill_sample(
+    result: Sample,
+    source: Source,
+    plugins: JobPlugins,
+    plans: Sequence[ShardPlan],
+    max_records: int,
+    changes: ChangeContext | None = None,
+) -> None:
+    """Add batches to `result` until it has enough records. With `changes`, read the table `result.stream`."""
+    transforms, left_out = create_transforms(plugins), Counter[str]()
+    await transforms.open()
+    request = msgspec.structs.replace(plugins.build_request(), schema=source.schema)
+    for plan in plans:
+        context = CollectContext(
+            request=request,
+            shard=plan,
+            batch_records=max(max_records, source.default_batch_records if plugins.binder.needs_sample else 20),
+            changes=changes or ChangeContext(),
+            is_preview=True,
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            batches = source.preview_table(result.stream, context) if changes else source.collect(context)
+            stack.push_async_callback(close_stream, batches)
+            async for batch in batches:
+                check_batch_type(batch)
+                letters = DeadLetters("", secrets=plugins.secret_values, list_hidden=plugins.list_hidden_fields)
+                transformed = (
+                    await transforms.transform_batch(batch, letters) if changes else transforms.apply(batch, letters)
+                )
+                left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
+                letters.add_rejected_records(batch, "")
+                left_out.update(letter.reason for letter in letters.uncommitted)
+                for drop in (*plugins.binder.hide_examples(batch.dropped), *transformed.dropped):
+                    left_out[drop.reason] += drop.count
+                result.left_out = dict((+left_out).most_common(MAX_REASONS))
+                left_out = Counter(result.left_out)
+                if transformed.records or not result.records:
+                    result.records += to_json_batch(transformed, None).records
+                    _describe_types(result, transformed.schema, plugins)
+                if len(result.records) >= max_records:
+                    return
+                await asyncio.sleep(0)  # the time limit must also end a source that never waits
+
+
+def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None:
+    """Set the types of the fields, and of the columns that the sinks would create for them."""
+    fields, records = schema.index_fields(), result.records
+    result.fields = {}
+    for name in dict.fromkeys([*fields, *(name for record in records for name in record)]):
+        values = [record[name] for record in records if record.get(name) is not None]
+        field = fields.get(name)
+        if field is None or field.type.kind == "null":  # a transform may name a field without knowing its type
+            field = fields[name] = Field(name, infer_type(values), inferred=True)
+        is_text = field.inferred and field.type.kind == "text" and values and all(type(v) is str for v in values)
+        result.fields[name] = _describe_texts(values) if is_text else str(field.type)
+    result.columns = {}
+    for index, table in enumerate(plugins.spec.sink):
+        sink, options = plugins.read_sink_options(index)
+        chosen = {name: sink.choose_column(options, field) for name, field in fields.items()}
+        if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
+            label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
+            result.columns[label] = columns
+
+
+def _describe_texts(texts: Sequence[str]) -> str:
+    """Name the type that all these texts spell, as a hint for the option `types`."""
+    from plugins.files.reading import casts
+
+    spelled = casts.infer_type(texts)
+    return "text" if spelled == "text" else f"text, fits {spelled}"
+
+
+def _format_column(column: Field) -> str:
+    return column.native[1] if column.native else str(column.type)

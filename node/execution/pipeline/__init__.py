@@ -1,0 +1,15 @@
+"""Moves the rows of one shard from its source through the transforms into its sinks.
+
+    pipeline           runs one shard: source -> transforms -> sinks -> commit
+    transforms         sends its batches through the transforms
+    shared_names       checks the names that are given for several tables or shards
+    sinks              writes to the sinks of a shard and tracks the position of each
+    first_run          lets a sink store the first run of a small task in one step, together with other tasks
+    sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
+    progress           counts records and reports the progress of a shard
+    empty_input        keeps an empty input from replacing rows
+    rewinds            notices a source that went back
+    change_transforms  the transforms of each table of a change stream
+
+Within `node.execution`, it may import `host`.
+"""

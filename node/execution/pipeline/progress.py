@@ -1,0 +1,248 @@
+"""Counts the records of a shard and reports its progress.
+
+Reports between commits show what was read so far. Their position, `written`, `max_cursor` and dead letters cover
+committed batches only, and so does everything in the last report. The next attempt reads the rest again.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Batch, Dropped, Position
+from collect_node.plugin.ordering import is_text_cursor, resume_maximum
+from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
+from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
+from node.execution.host.dead_letters import DeadLetters, add_digests
+from node.execution.host.plugins import Cadence, JobPlugins
+from node.execution.host.records import list_cursor_values, list_first_records
+from node.spec.effective import deletes_rows
+from state.facts import (
+    STAGES,
+    BoundNames,
+    Drops,
+    Fields,
+    StageTimes,
+    StreamProfile,
+    merge_drop_counts,
+    merge_fields,
+    merge_schema_changes,
+)
+
+MAX_EXAMPLE_LENGTH = 100
+"""Characters kept of the example for a dropped record."""
+
+
+class ShardProgress:
+    """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
+
+    def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None], now: float) -> None:
+        self._job = job = plugins.job
+        self._cadence = cadence
+        self._emit = emit
+        self._field = (job.since.field or None) if job.since else None
+        self._reported_at = self._lap_at = now
+        self._spent = dict.fromkeys(STAGES, 0.0)
+        self._live = JobCounts()
+        self._recurring = bool(plugins.spec.name or plugins.spec.schedule)
+        self._streams: dict[str, StreamProfile] = {}
+        self._pending_cursor = self._max_cursor = resume_maximum(job.high)
+        self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
+        self._initial_records: int | None = None
+        self._unsent_letters: list[DeadLetter] = []
+        self.letters = DeadLetters(
+            job.key.shard,
+            allowed=job.dead_budget,
+            keep=plugins.spec.errors.dead_letters,
+            secrets=plugins.secret_values,
+            list_hidden=plugins.list_hidden_fields,
+        )
+        self.counts = JobCounts()
+        self.position: Position = job.resume
+        self._reached: Position = None
+        self._plugins = plugins
+        self.start: Position = None
+        """The position at which the uncommitted batches begin."""
+
+    @property
+    def max_cursor(self) -> Any:
+        """The highest committed value of the incremental field."""
+        return self._max_cursor.to_cursor(text=self._cursor_is_text)
+
+    @property
+    def pending_cursor(self) -> Any:
+        """The highest value of the incremental field in everything read, committed or not."""
+        return self._pending_cursor.to_cursor(text=self._cursor_is_text)
+
+    @property
+    def records(self) -> int:
+        """Records in the sink, as far as is known."""
+        return (self._initial_records or 0) + self.counts.written
+
+    @property
+    def has_read_records(self) -> bool:
+        return self._live.read > 0
+
+    def count_publishable_records(self) -> int | None:
+        """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
+        live, job = self._live, self._job
+        records = (self._initial_records or 0) + live.written
+        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.least)
+        obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
+        return None if obstacle or self.letters.uncommitted else records
+
+    def on_sinks_opened(self, sink_records: int | None, max_cursor: Any) -> None:
+        """Adopt the state that the sinks report when they are opened.
+
+        `sink_records`: records in the last sink; those that this attempt wrote are subtracted. `max_cursor`: the
+        highest cursor value that the sink stored. The node that committed it may have died before reporting it.
+        """
+        if sink_records is not None:
+            self._initial_records = sink_records - self.counts.written
+        if self._field is not None:
+            self._max_cursor = self._max_cursor.include_cursor(max_cursor)
+            self._pending_cursor = self._pending_cursor.include_cursor(max_cursor)
+
+    def count_read_records(self, batch: Batch, step: str) -> None:
+        self._live.read += len(batch.records) + len(batch.rejected)
+        self._live.bytes += batch.bytes
+        self._reached = batch.end
+        if batch.rejected:
+            self.letters.add_rejected_records(batch, step)
+        self.count_dropped_records(batch.dropped and self._plugins.binder.hide_examples(batch.dropped))
+        if self._recurring and (batch.records or batch.rejected):
+            profile = self._streams.get(batch.stream)
+            if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
+                sample = [] if profile else list_first_records(batch.records, SAMPLE_SIZE)
+                others = len(batch.records) - len(sample) + len(batch.rejected)
+                self._streams[batch.stream] = update_profile(profile, sample, others)
+
+    def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
+        """Count the records that the source or a transform has dropped."""
+        if dropped:
+            drops: Drops = {}
+            for drop in dropped:
+                example = drop.example[:MAX_EXAMPLE_LENGTH]
+                drops = merge_drop_counts(drops, {drop.reason: (drop.count, example, drop.expected)})
+            self._live.drops = merge_drop_counts(self._live.drops, drops)
+
+    def add_new_fields(self, fields: Fields) -> None:
+        """Report fields that no published run has seen."""
+        self._live.fields = merge_fields(self._live.fields, fields)
+
+    def advance_cursor(self, batch: Batch) -> None:
+        """Include the batch in the highest value of the incremental field."""
+        if (field := self._field) is not None:
+            values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
+            self._pending_cursor = self._pending_cursor.include_values(values)
+
+    def count_written_records(self, *, written: int, skipped: int) -> None:
+        """Count a batch that the sinks have taken."""
+        self._live.written += written
+        self._live.skipped += skipped
+
+    def list_uncommitted_letters(self) -> list[DeadLetter]:
+        stable_positions = self._job.letters or (self._plugins.deterministic and self._plugins.replayable)
+        return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
+
+    def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
+        """Mark everything read so far as committed.
+
+        `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
+        """
+        self._live.dead = self.letters.count
+        if notices := self._plugins.take_notices():
+            self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
+            self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
+            self._live.warnings = merge_schema_changes(self._live.warnings, notices.warnings)
+        self.counts = msgspec.structs.replace(self._live)
+        self._max_cursor = self._pending_cursor
+        if not stored:
+            self._unsent_letters += self.list_uncommitted_letters()
+        self.letters.uncommitted, self.start = [], to
+        if moved:
+            self.position = to
+
+    def roll_back(self) -> None:
+        """Discard the counts of uncommitted batches."""
+        self.letters.drop_uncommitted_letters()
+        self._plugins.notices.changed = {}
+        self._live = msgspec.structs.replace(self.counts)
+        self._reached = None
+        self._pending_cursor = self._max_cursor
+
+    def record_stage_time(self, stage: str, now: float) -> None:
+        """Add the time since the previous call to `stage`, one of `STAGES`."""
+        self._spent[stage] += now - self._lap_at
+        self._lap_at = now
+
+    def _round_stage_times(self) -> StageTimes:
+        return tuple([int(seconds * 1000) for seconds in self._spent.values()])
+
+    def is_report_due(self, now: float) -> bool:
+        return now - self._reported_at >= self._cadence.report_seconds
+
+    def send_report(self, now: float) -> None:
+        self._reported_at = now
+        self._emit_report(self._flush_letters())
+
+    def build_final_fields(self) -> dict[str, Any]:
+        """Return the progress fields of the job's final report."""
+        return {
+            "position": self.position,
+            "held": self._initial_records,
+            "spent": self._round_stage_times(),
+            "streams": self._streams,
+            "high": self.max_cursor,
+            "letters": self._flush_letters(),
+            "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings(), names=self._get_names()),
+        }
+
+    def _get_names(self) -> BoundNames | None:
+        return self._plugins.binder.found or None
+
+    def _list_warnings(self) -> tuple[str, ...]:
+        """Return all warnings so far. They do not wait for a commit, because none may follow."""
+        if self.counts.dead and self._job.mode == "full" and self._job.replaces:
+            self._warn_of_deleted_rows()
+        return merge_schema_changes(self._live.warnings, self._plugins.notices.warnings)
+
+    def _warn_of_deleted_rows(self) -> None:
+        if any(table.get("mode") == "upsert" and deletes_rows(table) for table in self._plugins.spec.sink):
+            self._plugins.warn(
+                "on_delete also deletes or marks the earlier rows of records that became dead letters; to get them "
+                "back, correct the records and run the task again"
+            )
+
+    def keep_uncommitted_letters(self) -> None:
+        """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""
+        self.counts.dead = self.letters.count
+        self._unsent_letters += self.list_uncommitted_letters()
+
+    def _flush_letters(self) -> tuple[DeadLetter, ...]:
+        """Send the dead letters in chunks, so that no report grows too large. Returns the last chunk, unsent."""
+        chunk_size = self._cadence.commit_letters
+        while len(self._unsent_letters) > chunk_size:
+            self._emit_report(tuple(self._unsent_letters[:chunk_size]))
+            del self._unsent_letters[:chunk_size]
+        last, self._unsent_letters = tuple(self._unsent_letters), []
+        return last
+
+    def _emit_report(self, letters: tuple[DeadLetter, ...]) -> None:
+        self._emit(
+            JobReport(
+                key=self._job.key,
+                state="progress",
+                token=self._job.token,
+                attempt=self._job.attempt,
+                position=self.position,
+                counts=msgspec.structs.replace(
+                    self._live, written=self.counts.written, warnings=self._list_warnings(), names=self._get_names()
+                ),
+                held=self._initial_records,
+                high=self.max_cursor,
+                letters=letters,
+                reached=self._reached,
+                spent=self._round_stage_times(),
+            )
+        )

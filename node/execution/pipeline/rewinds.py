@@ -1,0 +1,83 @@
+"""Decides whether a source went back: it has rows, and its highest cursor value is below the task's cursor.
+
+That happens when it is restored from a backup, and its new rows are then missed. It also happens when the newest row is
+deleted, so it is a warning that the user can dismiss. The warning ends when the source reaches the cursor again, unless
+a run has seen it rise below the cursor: those rows are missing for good.
+
+The text has no values of records, so a site may pass it on.
+"""
+
+import hashlib
+import re
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import ordering
+from node.execution.host.plugins import JobPlugins
+
+STATE_KEY = "\nrewind"
+"""In the source state, beside the keys of the source."""
+KIND = "rewind"
+"""Begins the id of each warning. In `expect.dismiss`, it stands for all of them."""
+WARNING = re.compile(r"the source went back( in (?P<stream>.*))?: [^;]*; to dismiss [^;]*;")
+
+
+class Rewind(msgspec.Struct, frozen=True):
+    """What the last run has seen. `has_missed`: rows were written below `cursor`. `dismissed`: the id of a warning."""
+
+    cursor: Any
+    highest: Any
+    has_missed: bool = False
+    dismissed: str = ""
+
+
+def check_rewind(plugins: JobPlugins, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
+    """Warn if the source went back, and return what to add to its source state.
+
+    `plugins`: those of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
+    """
+    last = msgspec.convert(plugins.job.notes.get(STATE_KEY), Rewind | None)
+    rewind = _find_rewind(plugins.job.cursor, highest, last, plugins.stream_name)
+    if rewind is not None:
+        name = _name_warning(rewind, plugins.stream_name)
+        dismiss = plugins.spec.expect.dismiss
+        if {KIND, name} & {rewind.dismissed, *([dismiss] if isinstance(dismiss, str) else dismiss)}:
+            rewind = replace(rewind, dismissed=name)
+        else:
+            warn(_format_warning(plugins, rewind, name))
+    return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
+
+
+def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
+    if last is not None and last.has_missed and last.dismissed != _name_warning(last, stream):
+        return last
+    if ordering.to_sort_key(cursor) is None or not _is_below(highest, cursor):
+        return None
+    if last is None or last.cursor != cursor:
+        return Rewind(cursor, highest)
+    return replace(last, highest=highest, has_missed=last.has_missed or _is_below(last.highest, highest))
+
+
+def _is_below(value: Any, limit: Any) -> bool:
+    reaches_limit = ordering.build_cursor_filter(limit, inclusive=True)
+    return ordering.to_sort_key(value) is not None and not reaches_limit(ordering.unwrap_cursor(value))
+
+
+def _name_warning(rewind: Rewind, stream: str) -> str:
+    identity = msgspec.json.encode([stream, rewind.cursor, rewind.has_missed])
+    return f"{KIND}-{hashlib.blake2b(identity, digest_size=3).hexdigest()}"
+
+
+def _format_warning(plugins: JobPlugins, rewind: Rewind, name: str) -> str:
+    place = f" in {plugins.stream_name}" if plugins.stream_name else ""
+    finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
+    if rewind.has_missed:
+        finding = "it has got new rows below the cursor, which the copy may lack"
+    command = plugins.format_run_command("--full-refresh", plugins.stream_name)
+    return (
+        f'the source went back{place}: {finding}; to dismiss this, set expect.dismiss = "{name}"; '
+        f"to copy all rows again, run `{command}`"
+    )

@@ -1,0 +1,369 @@
+"""Checks that a sink and the mesh agree about the past of a task.
+
+The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
+run therefore compares them twice: before it stores anything, and again before it is published. `find_sink_conflict`
+makes the decision. Sinks only report facts, and only if they are `verifiable`.
+
+    foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
+              "0-submit", so the sink would take the other task's run for this one.
+    behind    The sink lacks published records, and the cursor is already past them.
+    ahead     The sink has runs that the mesh does not know, so the old cursor would collect their records again.
+
+Because every run checks before it publishes, it is enough to compare the last published run. The cost does not grow
+with the number of runs.
+
+Before publishing, `require_shards` also compares the position of each finished shard with the one that it reported.
+"""
+
+import datetime as dt
+import hashlib
+from collections.abc import Mapping
+
+import msgspec
+
+from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, TaskPast, hash_position
+from node.execution.host.plugins import JobPlugins
+from state.facts import FIRST_RUN, Millis
+
+RESUBMIT_WINDOW_MS = 86_400_000
+"""How long after a submit the same request, sent to the same mesh again, still means the same task."""
+_OTHER_TASK = "it was written by another task with the same name"
+_LATER_VERSION = "it was written by a later version of this task"
+_TAKE_OVER = "take it over and replace its records"
+_DELETE_OLDER = "accept the gap and delete its older records"
+
+
+class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The identity of the task that writes to a sink, stored in that sink as JSON. See `TaskPast` for the fields.
+
+    `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
+    may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
+    `keeps_rows`: see `keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `fingerprint`, `fingerprinted`: what `Sink.compute_fingerprint` returned after the run with this generation and id.
+    """
+
+    created_ms: Millis
+    request: str
+    generation: int
+    run: str = ""
+    after: str = ""
+    keeps_rows: bool = False
+    transforms: str = ""
+    fingerprint: str = ""
+    fingerprinted: tuple[int, str] | None = None
+
+    def belongs_to_task(self, past: TaskPast) -> bool:
+        """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
+        repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
+        return self.created_ms in past.created_ms or (repeated and self.request == past.request)
+
+
+class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a sink has reported.
+
+    `missing`: describes published records that are gone. `has_leftovers`: the sink has no identity, but has commits
+    under the id of a first run that has not begun. `deduplicates`: a repeated run stores nothing twice.
+    `replayable`: the source can deliver the sink's records again.
+    """
+
+    history: SinkHistory
+    identity: TaskIdentity | None = None
+    missing: str = ""
+    has_leftovers: bool = False
+    deduplicates: bool = False
+    replayable: bool = True
+
+
+class ConflictReason(msgspec.Struct, frozen=True):
+    """Why a run must stop. `acceptance`: what the user accepts by continuing; "" if the task cannot continue."""
+
+    code: str
+    reason: str
+    acceptance: str = ""
+
+
+class SinkConflict(Permanent):
+    """The sink and the mesh disagree. `generation`: the newest in the sink, which a full refresh must exceed."""
+
+    def __init__(self, message: str, *, code: str, generation: int) -> None:
+        super().__init__(message, code=code)
+        self.generation = generation
+
+
+class ShardsLost(Retryable):
+    """The sink no longer has everything that these finished shards committed. They must run again."""
+
+    code = "sink-lost"
+
+    def __init__(self, shards: list[str]) -> None:
+        super().__init__(
+            f"it has lost records that {len(shards):,} finished shards of this run committed, such as shard "
+            f"{shards[0]}; they are collected again"
+        )
+        self.shards = shards
+
+
+def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
+    """Decide whether the run may write to the sink. Returns None if it may."""
+    conflict = _compare_with_sink(job, spec, past, sink)
+    if conflict is None:
+        return None
+    # The first run of a newer generation replaces what the sink has. Only a run that starts over may do that.
+    replaces = sink.history.run and sink.history.generation < job.generation
+    if replaces and past.last_run and job.mode != "full":
+        if sink.replayable:
+            return msgspec.structs.replace(conflict, acceptance="")
+        conflict = msgspec.structs.replace(conflict, acceptance=_DELETE_OLDER)
+    elif conflict.acceptance and (replaces or job.mode == "full"):
+        conflict = msgspec.structs.replace(conflict, acceptance=_TAKE_OVER)
+    return None if past.accept_sink and conflict.acceptance else conflict
+
+
+def reports_other_writer(error: str) -> bool:
+    """Check whether the error of a run or a stream says that the sink has records which this task does not know."""
+    return _OTHER_TASK in error or _LATER_VERSION in error
+
+
+def is_replaced_on_accept(error: str) -> bool:
+    """Check whether the error of a run or a stream offers --accept-sink at the price of the sink's records."""
+    return _TAKE_OVER in error or _DELETE_OLDER in error
+
+
+def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
+    history, identity = sink.history, sink.identity
+    superseded = _find_newest_generation(sink) > job.generation
+    unknown = _has_unknown_run(job, past, sink)
+    # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
+    suspicious = spec.name is not None and (unknown or sink.has_leftovers)
+    foreign = suspicious if identity is None else not identity.belongs_to_task(past)
+    if foreign:
+        submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
+        reason = (
+            f"{_OTHER_TASK}{submitted}: `collect copy`, a task of another mesh, "
+            "or one that was deleted. If that task is still in use, choose another destination"
+        )
+        return ConflictReason("sink-foreign", reason, "" if superseded else "keep its records and add to them")
+    went_back = "the mesh was probably restored from an older backup, or has lost data"
+    if superseded:
+        return ConflictReason("sink-ahead", f"{_LATER_VERSION}; {went_back}")
+    if job.mode == "full":
+        return None
+    if unknown and not sink.deduplicates:
+        reason = f"it has run {history.run}, which this mesh does not know, so records would be stored twice"
+        return ConflictReason("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
+    if loss := _describe_sink_loss(job, spec, past, sink):
+        return ConflictReason("sink-behind", loss, "accept the gap")
+    return None
+
+
+def _format_time(ms: int) -> str:
+    return f"{dt.datetime.fromtimestamp(ms / 1000, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def _find_newest_generation(sink: SinkFacts) -> int:
+    return max(sink.history.generation, sink.identity.generation if sink.identity else 0)
+
+
+def _has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
+    return history.generation == job.generation and history.run > past.last_run
+
+
+def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
+    history, identity = sink.history, sink.identity
+    if not _has_later_run(job, past, history) or history.run in past.later_runs:
+        return False
+    if history.run != job.sink_run:
+        return True
+    # An earlier attempt may have published this very run, and died before it could report that.
+    if identity is None:
+        return not _has_job_begun(job)
+    return (identity.run, identity.after) != (job.sink_run, past.last_run)
+
+
+def _has_job_begun(job: Job) -> bool:
+    return job.key.kind == "publish" or job.resume is not None
+
+
+def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
+    history, expected = sink.history, past.last_run_with_records
+    if not expected or (history.generation, history.run) >= (job.generation, expected):
+        hint = "If another program removes them on purpose, set expect.consumed = true"
+        return sink.missing and f"published records are missing: {sink.missing}. {hint}"
+    if not (past.checked or history.lists_old_runs):
+        return ""
+    if history.run:
+        return (
+            f"its last run is {history.run}, but run {expected} was published later; it was probably restored from a "
+            "backup, or failed over to a replica that was behind"
+        )
+    if spec.expect.consumed:
+        return ""
+    return (
+        f"it has no trace of the earlier runs, up to run {expected}; it was probably removed or replaced. Remove any "
+        "records that are left there before you collect them again"
+    )
+
+
+async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str = "") -> None:
+    """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
+
+    `task`: the id of a member of a bundle.
+    """
+    job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
+    if past is None:
+        return
+    facts = await _read_sink_facts(plugins, index, sink, task, past)
+    if conflict := find_sink_conflict(job, plugins.spec, past, facts):
+        raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
+    identity = build_identity(plugins, index, past)
+    if facts.identity and plugins.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
+        known = facts.identity
+        identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
+    if identity == facts.identity:
+        return
+    await sink.write_identity(task, encode_identity(identity))
+    history = facts.history
+    repeats = job.mode != "full" and not facts.deduplicates and history.run != job.sink_run
+    if repeats and _has_later_run(job, past, history):
+        await plugins.raise_alert(
+            f"sink {plugins.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
+            f"task's cursor; run {job.key.run} may store them a second time"
+        )
+
+
+async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Sink, task: str, past: TaskPast) -> SinkFacts:
+    job, spec = plugins.job, plugins.spec
+    history = await sink.read_history(task)
+    identity = decode_identity(history.identity)
+    missing, has_leftovers = "", False
+    own = identity is None or identity.belongs_to_task(past) or past.accept_sink
+    if job.mode != "full" and own and history.run and history.generation == job.generation:
+        missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
+    is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
+    if identity is None and spec.name and is_new:
+        positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
+        has_leftovers = any(position is not None for position in positions.values())
+    return SinkFacts(
+        history=history,
+        identity=identity,
+        missing=missing,
+        has_leftovers=has_leftovers,
+        deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replayable,
+        replayable=plugins.replayable,
+    )
+
+
+def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
+    """Check whether the sink holds rows that the source may no longer have, so that starting over would lose them."""
+    table = plugins.spec.sink[index]
+    reads_all = plugins.spec.mode == "full"
+    if table.get("mode") == "upsert" or (plugins.captures_changes and table.get("mode") != "append"):
+        on_delete = table.get("on_delete", table.get("gone"))  # a stored spec may have the old spelling
+        return not (on_delete == "delete" and (reads_all or plugins.captures_changes))
+    return table.get("mode") == "append" or not reads_all
+
+
+def hash_transforms(spec: TaskSpec) -> str:
+    """Return a digest of all transforms of a task; "" if it has none."""
+    of_streams = {pattern: rules.transform for pattern, rules in spec.streams.items() if rules.transform}
+    if not (spec.transform or of_streams):
+        return ""
+    encoded = msgspec.json.encode([spec.transform, of_streams], order="deterministic")
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest()
+
+
+async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
+    """After a publish, note what the destination holds, so that the next copy notices the changes of others.
+
+    A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
+    """
+    job = plugins.job
+    if job.past is None or not sink.verifiable or plugins.spec.steps or keeps_deleted_rows(plugins, index):
+        return
+    if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(sink, job.key.task, "")):
+        identity = build_identity(plugins, index, job.past)
+        published = (job.generation, job.sink_run)
+        identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
+        await sink.write_identity(job.key.task, encode_identity(identity))
+
+
+async def read_fingerprint(sink: Sink, task: str, previous: str) -> str:
+    """Call `Sink.compute_fingerprint`. A user who may write to a destination, but not read it, gets none."""
+    try:
+        return await sink.compute_fingerprint(task, previous)
+    except Permanent as error:
+        if error.code != "permission":
+            raise
+        return ""
+
+
+def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
+    job = plugins.job
+    identity = TaskIdentity(
+        created_ms=past.created_ms[0],
+        request=past.request,
+        generation=job.generation,
+        keeps_rows=keeps_deleted_rows(plugins, index),
+        transforms=hash_transforms(plugins.spec),
+    )
+    return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
+
+
+def encode_identity(identity: TaskIdentity) -> str:
+    return msgspec.json.encode(identity).decode()
+
+
+def decode_identity(text: str) -> TaskIdentity | None:
+    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run."""
+    try:
+        return msgspec.json.decode(text, type=TaskIdentity) if text else None
+    except msgspec.DecodeError:
+        return None
+
+
+async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: Mapping[str, int]) -> None:
+    """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
+
+    `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
+    """
+    job, past = plugins.job, plugins.job.past
+    if past is None or not reported:
+        return
+    if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):
+        return  # with a queue, only the last sink is certain to be at the reported position
+    positions = await sink.verify_shards(plugins.build_sink_context(index), [*reported], discard=plugins.replayable)
+    lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
+    if not lost:
+        return
+    history = await sink.read_history(job.key.task)
+    if (history.generation, history.run) > (job.generation, job.sink_run):
+        return  # a newer run has cleaned up after this one; `publish` decides what that means
+    if not plugins.replayable:
+        raise explain_lost_commits(plugins)
+    error = ShardsLost(lost)
+    await plugins.raise_alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
+    raise error
+
+
+def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
+    """Build the error for a sink that has lost commits of a source that delivers each record only once."""
+    reason = "it has lost records that this run committed, and the source cannot deliver them again"
+    conflict = ConflictReason("sink-behind", reason, "accept the gap")
+    return _build_conflict_error(plugins, conflict, plugins.job.generation)
+
+
+def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:
+    spec = plugins.spec
+    sentences = [conflict.reason]
+    if plugins.replayable:
+        refresh = "collect everything again and replace its records"
+        if spec.mode == "range":
+            refresh = "collect the task's current range again and delete the records of all other ranges"
+        sentences.append(f"To {refresh}, run `{plugins.format_run_command('--full-refresh', plugins.stream_name)}`")
+        if plugins.job.past and plugins.job.past.accept_sink and generation > plugins.job.generation:
+            sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
+    if conflict.acceptance:
+        sentences.append(f"To {conflict.acceptance}, run `{plugins.format_run_command('--accept-sink')}`")
+    return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

@@ -1,0 +1,251 @@
+"""Writes to the sinks of one shard and tracks the position of each.
+
+Only the source knows how positions are ordered; the pipeline can only compare them for equality. Two rules
+make that enough:
+
+- Sinks commit in the order of the spec, each after the one before it. So no sink is ahead of an earlier one,
+  and the last sink has the lowest position. The shard resumes there.
+- A sink that is ahead of the reading joins at the first batch that starts exactly at its position. Usually
+  there is one, because batches are cut the same way each time. If there is none, the source is read again
+  from that position for this sink alone. No row is lost or duplicated; at worst it is read twice.
+
+If the source cannot be read again or follows a log, all sinks take part from the start, whatever their positions. After
+a crash between the commits of two sinks, the first gets the same records once more.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Batch, Checkpoint, Position, RecordError, RecordsRefused, Sink
+from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import to_json_batch
+from node.execution.pipeline.sink_check import verify_sink
+
+
+@dataclass(slots=True, eq=False)
+class ShardSink:
+    """One sink of a shard.
+
+    `position`: what it has committed. `active`: it takes part in the current reading. `finished`: the source was
+    read to its end for it. `earlier_rejects`: the records that it rejects in batches that it has already
+    committed. The node that committed them may have died before it reported them. They count once the sink
+    joins exactly at its position. None: do not collect more. `after_reject`: called before a batch is written again.
+    """
+
+    plugin: Sink
+    step: str
+    ordinal: int
+    earlier_rejects: DeadLetters | None
+    position: Position = None
+    active: bool = False
+    finished: bool = False
+    after_reject: Callable[[], Awaitable[None]] | None = None
+    _uncommitted: list[RejectionTracker] = field(default_factory=list)
+
+    async def write(self, batch: Batch, letters: DeadLetters) -> int:
+        """Write the batch without the records that the sink rejects. Returns how many records it took."""
+        taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+        if self.plugin.refuses_at_commit:
+            self._uncommitted.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
+        return taken
+
+    async def commit(self, to: Checkpoint | None) -> int:
+        """Commit, unless the sink refuses records. These become dead letters; returns how many there are.
+
+        Without a checkpoint, only flush.
+        """
+        try:
+            if to is None:
+                await self.plugin.flush(self.position)
+            elif not is_same_position(self.position, to.position):
+                await self.plugin.commit(self.position, to)
+        except RecordsRefused as refused:
+            errors = {id(error.record): error for error in refused.errors}
+            count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
+            if count != len(refused.errors):
+                raise build_foreign_record_error(refused) from refused
+            return count
+        self.position, self._uncommitted = self.position if to is None else to.position, []
+        return 0
+
+    async def collect_earlier_rejects(self, batch: Batch) -> None:
+        """Collect the records that the sink rejects in a batch before its position, without writing."""
+        if self.earlier_rejects is not None:
+            await self._deliver_batch(self.plugin.check_batch, batch, self.earlier_rejects)
+
+    def adopt_earlier_rejects(self, letters: DeadLetters) -> None:
+        """Count the rejects collected so far: they come from exactly the batches that the sink has committed."""
+        if self.earlier_rejects is not None:
+            letters.merge_letters(self.earlier_rejects)
+            self.earlier_rejects = None
+
+    async def _deliver_batch(
+        self, deliver: Callable[[Batch], Awaitable[None]], batch: Batch, letters: DeadLetters
+    ) -> tuple[int, RejectionTracker | None]:
+        rejects: RejectionTracker | None = None
+        while True:
+            try:
+                await deliver(batch)
+            except RecordError as error:
+                rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
+                batch = rejects.reject_record(error)
+                if self.after_reject is not None:
+                    await self.after_reject()
+            except RecordsRefused as refused:
+                rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
+                batch = rejects.reject_records(refused)
+            else:
+                return len(batch.records), rejects
+
+
+class ShardSinks:
+    """All sinks of one shard. `step`: the sink that is running, for error messages."""
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins = plugins
+        self._sinks: list[ShardSink] = []
+        self.step = ""
+        self.opened_at = Checkpoint()
+        """What the last sink had committed when it was opened."""
+        self.published = False
+        """Whether the sinks have published the run together with their last commit."""
+
+    async def open(self) -> None:
+        for index in range(len(self._plugins.spec.sink)):
+            await self._create_sink(index)
+            await self._open_sink(index)
+
+    async def _create_sink(self, index: int) -> None:
+        spec, job = self._plugins.spec, self._plugins.job
+        self.step = f"sink {spec.sink[index]['plugin']}"
+        plugin = await self._plugins.create_sink(index)
+        earlier_rejects = DeadLetters(
+            job.key.shard,
+            allowed=job.dead_budget,
+            secrets=self._plugins.secret_values,
+            list_hidden=self._plugins.list_hidden_fields,
+        )
+        self._sinks.append(ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects))
+
+    async def _open_sink(self, index: int) -> None:
+        sink = self._sinks[index]
+        self.step = sink.step
+        if sink.plugin.verifiable:
+            await verify_sink(self._plugins, index, sink.plugin)
+        self.opened_at = await sink.plugin.open(self._plugins.build_sink_context(index))
+        sink.position = self.opened_at.position
+
+    async def finish_run(self, to: Checkpoint, records: int | None) -> None:
+        """At the end of the source, let the only sink of a solo job publish the run with its first commit.
+
+        `records`: those of the run; None if it cannot be published yet.
+        """
+        plugins, (sink, *others) = self._plugins, self._sinks
+        if others or not records or sink.position is not None or plugins.job.key.kind != "solo":
+            return
+        if type(sink.plugin).commit_and_publish is Sink.commit_and_publish or plugins.job.letters:
+            return
+        self.step = sink.step
+        if sink.plugin.verifiable:  # as before any publish
+            await verify_sink(plugins, 0, sink.plugin)
+        if plugins.replayable and await sink.plugin.commit_and_publish(to, plugins.build_summary(0, ("0",), records)):
+            sink.position, self.published = to.position, True
+
+    @property
+    def positions(self) -> list[Position]:
+        return [sink.position for sink in self._sinks]
+
+    @property
+    def lowest_position(self) -> Position:
+        """The position of the last sink that is not finished."""
+        return next(sink.position for sink in reversed(self._sinks) if not sink.finished)
+
+    def activate_at_position(self, start: Position, letters: DeadLetters) -> None:
+        """Start writing to the sinks whose position is `start`."""
+        for sink in self._sinks:
+            if sink.active or sink.finished:
+                continue
+            if not self._plugins.replayable or self._plugins.captures_changes or is_same_position(sink.position, start):
+                sink.active = True
+                sink.adopt_earlier_rejects(letters)
+
+    def on_source_end(self, position: Position, letters: DeadLetters) -> None:
+        """Handle the end of the source at `position`: no batch will start there for the sinks at this position."""
+        for sink in self._sinks:
+            if not sink.active and not sink.finished and is_same_position(sink.position, position):
+                sink.adopt_earlier_rejects(letters)
+
+    def finish_pass(self) -> bool:
+        """End this pass over the source. Returns whether a sink still needs a pass of its own."""
+        for sink in self._sinks:
+            sink.finished = sink.finished or sink.active
+            sink.active = False
+            sink.earlier_rejects = None
+        return not all(sink.finished for sink in self._sinks)
+
+    @property
+    def last_sink_active(self) -> bool:
+        return self._sinks[-1].active
+
+    @property
+    def needs_commit(self) -> bool:
+        """A sink cannot hold more records without a commit."""
+        return any(sink.active and sink.plugin.needs_commit for sink in self._sinks)
+
+    @property
+    def accepts_structs(self) -> bool:
+        """All sinks take structs in place of dicts."""
+        return all(sink.plugin.accepts_structs for sink in self._sinks)
+
+    @property
+    def all_aligned(self) -> bool:
+        """No sink waits for a reading of its own, so the last commit is the lowest position of all sinks."""
+        return all(sink.active or sink.finished for sink in self._sinks)
+
+    async def write(self, batch: Batch, letters: DeadLetters) -> int:
+        """Write the batch to all sinks that take part. Returns how many records the last sink took (0 if it
+        takes no part).
+        """
+        taken, plain = 0, None
+        for sink in self._sinks:
+            taken, self.step = 0, sink.step
+            if not (sink.plugin.typed or plain):
+                plain = to_json_batch(batch, self._plugins.count_changed_values)
+            given = batch if sink.plugin.typed or plain is None else plain
+            if sink.active:
+                taken = await sink.write(given, letters)
+            elif not sink.finished:
+                await sink.collect_earlier_rejects(given)
+        return taken
+
+    async def commit(self, to: Checkpoint | None, on_refused: Callable[[int], Awaitable[None]]) -> None:
+        """Commit in the order of the spec; without a checkpoint, flush. Raises PositionMoved.
+
+        `on_refused` is called when a sink has refused records, before its commit is repeated without them. It gets the
+        number of records that no longer count as written.
+        """
+        for sink in self._sinks:
+            if sink.active:
+                self.step = sink.step
+                while refused := await sink.commit(to):
+                    await on_refused(refused if sink is self._sinks[-1] else 0)
+
+    async def close(self) -> list[Exception]:
+        """Shut down all sinks. Returns their errors; nothing committed depends on them."""
+        errors = []
+        for sink in self._sinks:
+            try:
+                await sink.plugin.shutdown()
+            except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
+                errors.append(error)
+        self._sinks = []
+        return errors
+
+
+def is_same_position(first: Any, second: Any) -> bool:
+    """Check whether two positions are the same JSON value. A tuple equals a list."""
+    return bool(first == second) or msgspec.to_builtins(first) == msgspec.to_builtins(second)

@@ -1,0 +1,99 @@
+"""Sends the batches of a shard through the transforms of its task."""
+
+import functools
+
+import msgspec
+
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Transform
+from collect_node.plugin.data import list_batch_fields
+from node.execution.host.binding import SINK
+from node.execution.host.dead_letters import DeadLetters, RejectionTracker
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import drop_stale_fields, to_json_batch
+from state.facts import Fields, merge_fields
+
+
+def check_batch_type(batch: object) -> None:
+    """Raise Permanent unless a source or a transform has produced a batch of dicts. Looks at the first record only."""
+    if not isinstance(batch, Batch):
+        raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
+    record = {} if isinstance(batch.records, Columns) else next(iter(batch.records), {})
+    if not isinstance(record, dict | msgspec.Struct):
+        raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
+
+
+class ShardTransforms:
+    """All transforms of one shard. `step`: the transform that is running, for error messages."""
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins = plugins
+        self._transforms: list[Transform] = []
+        self.step = ""
+        self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
+
+    async def open(self) -> None:
+        self._transforms = []
+        for index, table in enumerate(self._plugins.spec.transform):
+            self.step = f"transform {table['plugin']}"
+            self._transforms.append(await self._plugins.create_transform(index))
+        self.step = ""
+
+    @property
+    def new_fields(self) -> Fields:
+        """The fields that no published run has found."""
+        return functools.reduce(merge_fields, (transform.new_fields for transform in self._transforms), {})
+
+    async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+        """Call `apply`. A subclass may first create the transforms that the batch needs."""
+        return self.apply(batch, letters)
+
+    def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
+        """Return the transformed batch. Its `dropped` is what the transforms left out, not the source.
+
+        A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
+        """
+        passed = self._plugins.job.passed
+        binder = self._plugins.binder
+        stream = self._plugins.stream_name or batch.stream
+        binds = binder.is_needed and not self._plugins.job.letters and bool(batch.records or batch.schema.fields)
+        if binds:
+            binder.check_streams(batch.stream)
+        dropped: list[Dropped] = []
+        result = batch
+        for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
+            received = result
+            result = self._apply_step(index, received, letters)
+            if binds:  # only now, because the transform itself may have a more exact error
+                binder.bind_fields(stream, index, batch, received, self._transforms[index])
+            if result.rejected:
+                rejected = msgspec.structs.replace(received, rejected=result.rejected)
+                letters.add_rejected_records(rejected, self.step, 1 + index)
+            dropped += binder.hide_examples(result.dropped)
+        self.step = ""
+        if binds:
+            binder.bind_fields(stream, SINK, batch, result, None)
+        return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
+
+    def list_step_fields(self, batch: Batch) -> list[list[str]]:
+        """List the fields that each transform gets from this batch, and at last those of the result."""
+        fields = []
+        for index, transform in enumerate(self._transforms):
+            fields.append(transform.list_received_fields(batch))
+            batch = self._apply_step(index, batch, DeadLetters("", secrets=set()))
+        return [*fields, list_batch_fields(batch)]
+
+    def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
+        self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
+        batch = msgspec.structs.replace(batch, rejected=(), dropped=())
+        if not self._transforms[index].typed:
+            batch = to_json_batch(batch, None)
+        rejects = RejectionTracker(letters, batch, self.step, 1 + index)
+        remaining = batch
+        while True:
+            try:
+                result = self._transforms[index].apply(remaining)
+            except RecordError as error:
+                remaining = rejects.reject_record(error)
+            else:
+                check_batch_type(result)
+                return result if self._transforms[index].typed else drop_stale_fields(batch, result)

@@ -1,0 +1,390 @@
+"""Starts jobs, on the event loop or in a worker process, and delivers their reports.
+
+The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
+
+A bundle stays together only if a job with the same plugins has succeeded here without waiting. It then runs in the
+`BundleQueue` of this process or of a worker. A member that leaves its bundle becomes a job of its own.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import os
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import msgspec
+
+from collect_node.plugin import Retryable
+from collect_node.schema.access import TenantPolicy
+from node.calls import Ask
+from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
+from node.execution.host.loop import JobLoop, StopReason
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugins import Cadence, JobPlugins, PluginHost, decode_job_spec
+from node.execution.host.programs import NO_PROGRAMS, ProgramRules, Programs
+from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import Sandboxes
+from node.execution.host.secrets import Secrets
+from node.execution.jobs.bundle import BundleProgress, BundleQueue, BundleRun, can_skip_pipeline
+from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_report
+from node.execution.workers.watchdog import MemoryLimits
+from node.execution.workers.worker_pool import WorkerPool
+from node.execution.workers.worker_process import Worker, WorkerOwner
+from node.execution.workers.worker_protocol import WorkerSetup
+from node.spec.companions import is_companion
+from plugins.http.session import SessionPool
+from plugins.net import NetworkRules
+from plugins.registry import PluginRegistry
+
+TICK_INTERVAL = 0.25
+"""Seconds between two checks of deadlines and slow sources."""
+
+SHUTDOWN_TIMEOUT = 10.0
+"""Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are discarded."""
+
+LARGE_BUNDLE = 100
+"""Smaller bundles of inline plugins cost the event loop less to run than to send to a worker."""
+
+
+class _BundleEntry(NamedTuple):
+    """`members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs."""
+
+    bundle: JobBundle
+    members: set[JobKey]
+    names: tuple[str, ...]
+    executor: BundleQueue | Worker
+
+
+@dataclass(slots=True, eq=False)
+class _JobEntry:
+    """A job that has not sent its last report yet.
+
+    `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
+    `bundled`: where it runs as a member of a bundle.
+    `successor`: the same job under a newer token; it starts when this one has ended.
+    """
+
+    job: Job
+    job_run: JobRun | None = None
+    bundled: BundleQueue | Worker | None = None
+    pooled: bool = False
+    successor: Job | None = None
+    stop_reason: StopReason | None = None
+
+
+class Runner:
+    """Runs the jobs of one node.
+
+    `on_report` is called on the event loop: any number of times with state "progress", then once with the
+    final state. `workers`: the maximum number of worker processes (None: one per CPU). `worker_memory`: the
+    most bytes that one of them may use. `worker_registry`: the "module:callable" that creates the plugin registry
+    in a worker. `log(event, **fields)` writes a structured log line.
+    """
+
+    def __init__(
+        self,
+        *,
+        registry: PluginRegistry,
+        roots: FolderRoots,
+        secrets: Secrets,
+        network: NetworkRules,
+        on_report: Callable[[JobReport | BundleReport], None],
+        log: Callable[..., None],
+        workers: int | None = None,
+        worker_memory: int | None = None,
+        worker_registry: str = "plugins.registry:Registry.from_entry_points",
+        cadence: Cadence | None = None,
+        policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
+        ask: Ask | None = None,
+        programs: ProgramRules = NO_PROGRAMS,
+    ) -> None:
+        self._on_report = on_report
+        self._web = SessionPool(network)
+        self._sandboxes = Sandboxes(roots, network)
+        self._policy_of = policy_of
+        self._counters = PluginCounters()
+        self._entries: dict[JobKey, _JobEntry] = {}
+        self._bundles: dict[int, _BundleEntry] = {}
+        self._numbers = itertools.count()
+        self._nonblocking_plugins: set[tuple[str, ...]] = set()
+        """Sources and sinks that have run a job together without waiting."""
+        self._unleased: dict[JobKey, asyncio.Queue[JobReport]] = {}
+        self._all_ended: asyncio.Event | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._closed = False
+        self._host = PluginHost(
+            registry=registry,
+            roots=roots,
+            secrets=secrets,
+            metrics=self._counters.get_metrics,
+            log=log,
+            http=self._web.get_session,
+            network=network,
+            sandboxes=self._sandboxes,
+            ask=ask,
+            programs=Programs(programs),
+            cadence=cadence or Cadence(),
+        )
+        self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
+        self._queue = BundleQueue(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
+        setup = WorkerSetup(
+            registry=worker_registry,
+            roots={name: str(folder) for name, folder in roots.folders.items()},
+            private=list(map(str, roots.private)),
+            secrets=None if secrets.folder is None else str(secrets.folder),
+            data_keys=secrets.cipher.keys,
+            network=network.arguments,
+            programs=programs,
+            cadence=self._host.cadence,
+        )
+        owner = WorkerOwner(
+            setup=setup,
+            emit=self._on_job_report,
+            on_progress=self._on_bundle_progress,
+            on_prompt=self._nonblocking_plugins.add,
+            log=log,
+            counters=self._counters,
+            ask=ask,
+        )
+        self.memory = MemoryLimits(worker_memory)
+        self._pool = WorkerPool(owner, workers or os.cpu_count() or 1, self.memory)
+
+    def submit_job(self, job: Job) -> None:
+        """Start the job.
+
+        If a job with this key already runs, the token decides. With a newer token, the running job drains,
+        reports "stopped", and this one takes its place. Otherwise the lease was delivered twice and this call
+        does nothing.
+        """
+        if self._closed:
+            return
+        entry = self._find_job_entry(job.key)
+        if entry is None:
+            entry = self._entries[job.key] = _JobEntry(job)
+            self._loop.add(entry, job.tenant)
+        elif job.token > (entry.successor or entry.job).token:
+            entry.successor = job
+            self._request_stop(entry, StopReason.DRAIN)
+
+    def submit_jobs(self, jobs: Iterable[Job]) -> None:
+        """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
+        if isinstance(jobs, JobBundle) and not self._closed:
+            if (entry := self._plan_bundle(jobs)) is not None:
+                self._bundles[number := next(self._numbers)] = entry
+                entry.executor.start_bundle(number, JobBundle(self._attach_tenant_policy(jobs.first), jobs.specs))
+                return
+            self._on_report(BundleReport(jobs, [], 0.0, last=True))
+        for job in jobs:
+            self.submit_job(job)
+
+    def stop_job(self, key: JobKey, *, drain: bool) -> None:
+        """Stop the job; it reports "stopped" unless it finishes first. Unknown keys are ignored.
+
+        `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
+        stops at once.
+        """
+        if (entry := self._find_job_entry(key)) is not None:
+            entry.successor = None
+            self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
+
+    def set_job_rate(self, key: JobKey, rate: float) -> None:
+        """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
+        if (entry := self._entries.get(key)) is None:
+            return
+        entry.job = msgspec.structs.replace(entry.job, rate=rate)
+        if entry.job_run is not None:
+            entry.job_run.plugins.set_rate(rate)
+        elif entry.pooled:
+            self._pool.set_rate(key, rate)
+
+    def list_running_jobs(self) -> tuple[JobKey, ...]:
+        """Return the jobs that have not sent their final report yet."""
+        members = (key for entry in self._bundles.values() for key in entry.members)
+        return tuple(dict.fromkeys((*self._entries, *members)))
+
+    def __len__(self) -> int:
+        return len(self.list_running_jobs())
+
+    def get_plugin_counts(self) -> dict[str, dict[str, int]]:
+        """Return the counters of all plugins since the start: plugin -> name -> sum."""
+        return self._counters.copy_counts()
+
+    def list_worker_pids(self) -> list[int]:
+        return [worker.pid for worker in self._pool.list_live_workers()]
+
+    async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
+        """Run an `UNLEASED_KINDS` job in a worker, which is killed after `seconds`. The core is not informed.
+
+        The job may also wait that long for a worker. If the caller is cancelled, the job is stopped.
+        """
+        reports = self._unleased[job.key] = asyncio.Queue()
+        try:
+            scopes = self.memory.find_scopes(job, decode_job_spec(job.spec))
+            self._pool.submit_job(self._attach_tenant_policy(job), timeout=seconds, scopes=scopes)
+            async with asyncio.timeout(2 * seconds):
+                return await reports.get()
+        except TimeoutError:
+            return build_refusal_report(job, Retryable("all worker processes are busy; try again", code="timeout"))
+        finally:
+            self._pool.stop_job(job.key, drain=False)
+            del self._unleased[job.key]
+
+    async def start(self) -> None:
+        """Start the timer that checks deadlines. Worker processes start on first use."""
+        self._timer = asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
+
+    async def close(self) -> None:
+        """Drain all jobs for at most `SHUTDOWN_TIMEOUT` seconds, then stop the workers. Later jobs are ignored."""
+        self._closed = True
+        for key in self.list_running_jobs():
+            self.stop_job(key, drain=True)
+        if self._entries:
+            self._all_ended = asyncio.Event()
+            try:
+                await asyncio.wait_for(self._all_ended.wait(), SHUTDOWN_TIMEOUT)
+            except TimeoutError:
+                self._host.log(
+                    "jobs did not end in time and were cut off", jobs=len(self._entries), seconds=SHUTDOWN_TIMEOUT
+                )
+        if self._timer is not None:
+            self._timer.cancel()
+        self._loop.cancel()
+        await self._loop.join()
+        await self._pool.close()
+        await self._web.close()
+        await self._sandboxes.close()
+
+    def _attach_tenant_policy(self, job: Job) -> Job:
+        policy = self._policy_of(job.tenant)
+        return job if policy is None else msgspec.structs.replace(job, policy=policy)
+
+    def _find_job_entry(self, key: JobKey) -> _JobEntry | None:
+        """Return the job's entry. For a member of a bundle, create it now."""
+        for bundle_entry in self._bundles.values():
+            if key in bundle_entry.members and key not in self._entries:
+                entry = self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key))
+                entry.bundled = bundle_entry.executor
+        return self._entries.get(key)
+
+    def _run_job_or_bundle(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
+        return self._run_job(item, task) if isinstance(item, _JobEntry) else self._queue.run_bundle(item)
+
+    async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
+        job = self._attach_tenant_policy(entry.job)
+        if entry.stop_reason is not None:
+            self._on_job_report(build_report(job, "stopped"))
+            return
+        try:
+            plugins = JobPlugins(job, self._host)
+            scopes = self.memory.find_scopes(job, plugins.spec) if self.memory.limits else ()
+            if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins):
+                entry.job_run = JobRun(plugins, self._host, self._on_job_report)
+            else:
+                timeout = plugins.spec.limits.timeout
+                entry.pooled = True
+                self._pool.submit_job(
+                    job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
+                )
+                if plugins.spec.schedule is not None:
+                    self._pool.keep_warm_worker(job.tenant)
+        except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
+            self._on_job_report(build_refusal_report(job, error))
+            return
+        if entry.job_run is not None:
+            await entry.job_run.run(task)
+            if entry.job_run.ran_without_waiting:
+                self._nonblocking_plugins.add(plugins.names)
+
+    def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
+        """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
+        with contextlib.suppress(Exception):  # each job reports the error
+            plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
+            simple = plugins.names in self._nonblocking_plugins and can_skip_pipeline(plugins, self._host)
+            if simple and (executor := self._choose_executor(plugins, len(bundle.specs))) is not None:
+                return _BundleEntry(bundle, set(bundle.specs), plugins.names, executor)
+        return None
+
+    def _choose_executor(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
+        scopes = self.memory.find_scopes(plugins.job, plugins.spec)
+        if scopes or not self._can_run_inline(plugins):
+            return self._pool.choose_worker(plugins.job.tenant, scopes)
+        spare = self._pool.find_spare_worker(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
+        return spare or self._queue
+
+    def _on_bundle_progress(self, progress: BundleProgress) -> None:
+        if (bundle_entry := self._bundles.get(progress.number)) is None:
+            return
+        progress.remove_from_members(bundle_entry.members)
+        if not bundle_entry.members:
+            del self._bundles[progress.number]
+        if progress.slow:
+            self._nonblocking_plugins.discard(bundle_entry.names)
+        last = progress.last or not bundle_entry.members
+        self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, last))
+        for _, keys in progress.done:
+            for key in self._entries.keys() & keys:  # it was told to stop, but too late
+                if (successor := self._remove_job_entry(key)) is not None:
+                    self.submit_job(successor)
+        for key, report in progress.left.items():
+            self._on_member_left(bundle_entry.bundle.build_job(key), report)
+
+    def _on_member_left(self, job: Job, final_report: JobReport | None) -> None:
+        entry = self._entries.setdefault(job.key, _JobEntry(job))
+        entry.bundled = None
+        if final_report is None:
+            self._loop.add(entry, job.tenant)
+        else:
+            self._on_job_report(final_report)
+
+    def _can_run_inline(self, plugins: JobPlugins) -> bool:
+        """Check whether all plugins of the job may run on this event loop."""
+        spec, registry, kind = plugins.spec, self._host.registry, plugins.job.key.kind
+        if is_companion(spec) or plugins.job.sink_nodes:
+            return False
+        if kind == "steps":
+            return not any(step.sql for step in spec.steps)
+        if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
+            return False
+        if kind == "plan":
+            return True
+        for sink in spec.sink:
+            if not registry.get_sink(str(sink["plugin"])).inline:
+                return False
+        return all(registry.get_transform(str(step["plugin"])).inline for step in spec.transform)
+
+    def _request_stop(self, entry: _JobEntry, reason: StopReason) -> None:
+        entry.stop_reason = reason
+        if entry.job_run is not None:
+            entry.job_run.control.request_stop(reason)
+        elif entry.bundled is not None:
+            entry.bundled.stop_member(entry.job.key, reason)
+        elif entry.pooled:
+            self._pool.stop_job(entry.job.key, drain=reason is StopReason.DRAIN)
+
+    def _on_job_report(self, report: JobReport) -> None:
+        if report.key.kind in UNLEASED_KINDS:
+            if report.key in self._unleased:
+                self._unleased[report.key].put_nowait(report)
+            return
+        successor = self._remove_job_entry(report.key) if report.state != "progress" else None
+        self._on_report(report)
+        if successor is not None:
+            self.submit_job(successor)
+
+    def _remove_job_entry(self, key: JobKey) -> Job | None:
+        entry = self._entries.pop(key, None)
+        if self._all_ended is not None and not self._entries:
+            self._all_ended.set()
+        return None if entry is None else entry.successor
+
+    def _on_tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = time.monotonic()
+        for entry in list(self._entries.values()):
+            if entry.job_run is not None:
+                entry.job_run.on_tick(now)
+        self._pool.on_tick(loop.time())
+        self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)

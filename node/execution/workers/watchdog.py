@@ -1,0 +1,271 @@
+"""Decides when a worker process must be killed: it hangs, is frozen, ignores a stop, or uses too much memory.
+
+The event loop of a worker sends a heartbeat several times a second. A job that waits for a slow server, or works in a
+thread, does not interrupt the heartbeat, however long it takes. Code that blocks the event loop does, and so does C
+code that holds the interpreter lock, such as a regular expression that backtracks.
+
+Wall time cannot tell a hang from a host that was suspended or is overloaded. The watchdog therefore counts only the
+time that the node has observed itself, and while a worker is silent it counts the CPU time that the worker was given.
+
+Suspects. If a worker served several tasks, the node cannot tell which of them was at fault. All of them become
+suspects. A repeated suspect gets a worker of its own for a probation period, so that its next fault can be attributed
+to it. An innocent task passes its probation and shares workers again. The period doubles with each further incident,
+so it eventually exceeds the time that a faulty task needs to bring its worker down.
+
+Memory. Only a process can be measured and killed. So a job under a limit runs in a worker, and shares that worker only
+with jobs under the same limits.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import UNLEASED_KINDS, Job, JobKey
+from node.execution.host.shared_rate import qualify_rate_key
+
+MAX_STEP = 1.0
+"""Seconds that one check counts at most. After a longer gap between two checks, the node was not running either."""
+
+UNRESPONSIVE_AFTER = 2.0
+"""Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
+
+STRAIN_CPU, STRAIN_SECONDS = 1.0, 10.0
+"""A worker that computes for this long without a pause counts as strained for the following seconds."""
+
+HANG_CPU = 60.0
+"""Seconds of CPU time without a heartbeat that count as a hang. Parsing the largest allowed response takes about 10."""
+
+HANG_BLOCKED = 300.0
+"""Seconds without a heartbeat that count as a hang if the worker sleeps, as in a deadlock or a blocking driver."""
+
+MAX_FROZEN = 30.0
+"""Seconds for which a worker may stay stopped by a signal or by its disk while the node runs."""
+
+STOP_GRACE = 10.0
+"""Seconds in which a job must end after it was told to stop, not counting the time in which it commits."""
+
+COMMIT_GRACE = 120.0
+"""Seconds in which a job must end after it was told to stop, even if it is still committing."""
+
+Activity = Literal["running", "sleeping", "frozen"]
+INCIDENTS_TO_ISOLATE = 2
+"""Incidents after which a task runs alone. A single crash often has another cause, such as an operator's `kill`."""
+
+FIRST_PROBATION = 5.0
+"""Seconds of the first probation. With a longer one, many long-running suspects wait longer for their turn."""
+
+INCIDENT_TTL = 3600.0
+"""Seconds after its last incident at which a task is forgotten."""
+BYTES_PER_WORKER = 512 << 20
+"""A limit allows one worker per this many bytes. With more workers, the interpreters alone would use it up."""
+
+ScopeKind = Literal["node", "tenant", "task", "target"]
+
+
+class KillReason(NamedTuple):
+    """Why a worker was killed or has died. `fault` says who caused it:
+
+    "crash", "hang"  one of its tasks
+    "stop"           a job that had to stop; the other jobs can simply start again
+    "host"           the host, which is frozen or cannot start workers
+    "memory"         several workers, which have exceeded a memory limit together
+    """
+
+    reason: str
+    fault: Literal["crash", "hang", "stop", "host", "memory"]
+
+
+@dataclass(slots=True)
+class _StopRequest:
+    """Seconds since a job was told to stop, and those among them in which it was not committing."""
+
+    waited: float = 0.0
+    ignored: float = 0.0
+
+
+class Watchdog:
+    """Watches one worker. It has no clock of its own: call `check` a few times a second."""
+
+    def __init__(self) -> None:
+        self._silent = self._spinning = self._blocked = self._frozen = self._busy = self._strain = 0.0
+        self._committing: Collection[JobKey] = ()
+        self._time_left: dict[JobKey, float] = {}
+        self.stops: dict[JobKey, _StopRequest] = {}
+        """The jobs that were told to stop and have not ended."""
+
+    @property
+    def responsive(self) -> bool:
+        return self._silent < UNRESPONSIVE_AFTER
+
+    @property
+    def is_strained(self) -> bool:
+        return self._strain > 0
+
+    def record_heartbeat(self, committing: Collection[JobKey]) -> None:
+        """Record a sign of life. `committing`: the jobs that must stop, but are still saving their work."""
+        self._silent = self._spinning = self._blocked = 0.0
+        self._committing = committing
+
+    def limit_job(self, key: JobKey, seconds: float) -> None:
+        """Treat it as a hang if the job has not ended after this time."""
+        self._time_left[key] = seconds
+
+    def expect_stop(self, key: JobKey) -> None:
+        self.stops.setdefault(key, _StopRequest())
+
+    def forget_job(self, key: JobKey) -> None:
+        self._time_left.pop(key, None)
+        self.stops.pop(key, None)
+
+    def check(self, elapsed: float, cpu: float, activity: Activity) -> KillReason | None:
+        """Return why the worker must be killed, or None.
+
+        Args:
+            elapsed: Seconds since the last check, at most `MAX_STEP`.
+            cpu: Seconds of CPU time that the worker has used since the last check.
+            activity: What its main thread does now. "running" includes waiting for a CPU.
+
+        """
+        self._silent += elapsed
+        self._frozen = self._frozen + elapsed if activity == "frozen" else 0.0
+        spinning = min(cpu, elapsed)
+        blocked = elapsed - spinning if activity == "sleeping" else 0.0
+        self._spinning += spinning
+        self._blocked += blocked
+        self._busy = self._busy + spinning if activity == "running" else 0.0
+        self._strain = STRAIN_SECONDS if self._busy >= STRAIN_CPU else self._strain - elapsed
+        for key in self._time_left:
+            self._time_left[key] -= elapsed if self.responsive else spinning + blocked
+        for key, stop in self.stops.items():
+            stop.waited += elapsed
+            stop.ignored += 0.0 if self.responsive and key in self._committing else elapsed
+        if self._spinning >= HANG_CPU:
+            return KillReason(f"it hung: it computed for {HANG_CPU:g} s without responding", "hang")
+        if self._blocked >= HANG_BLOCKED:
+            return KillReason(f"it hung: it was blocked for {HANG_BLOCKED:g} s", "hang")
+        if self._frozen >= MAX_FROZEN:
+            return KillReason(f"it was frozen for {MAX_FROZEN:g} s", "host")
+        if any(left <= 0 for left in self._time_left.values()):
+            return KillReason("it hung: a job did not end at its time limit", "hang")
+        if any(stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE for stop in self.stops.values()):
+            return KillReason("it ignored a request to stop a job", "stop")
+        return None
+
+
+@dataclass(slots=True)
+class _IncidentRecord:
+    incidents: int
+    last_incident: float
+    cleared: bool = False
+
+
+def get_task_id(key: JobKey) -> str:
+    """Return the task that a job belongs to. Each trial and each erasure counts as a task of its own."""
+    return key.run if key.kind in UNLEASED_KINDS else key.task
+
+
+class Suspects:
+    """The suspects of one node. `records`: task -> its incidents, the task with the oldest incident first."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, _IncidentRecord] = {}
+
+    def record_incident(self, tasks: Iterable[str], now: float, *, isolate: bool) -> None:
+        """Record an incident. `isolate`: the tasks must run alone even if it is their first."""
+        for task in tasks:
+            previous = self.records.pop(task, None)
+            incidents = 1 + (previous.incidents if previous else 0)
+            self.records[task] = _IncidentRecord(max(incidents, INCIDENTS_TO_ISOLATE) if isolate else incidents, now)
+
+    def compute_probation(self, task: str) -> float:
+        """Return the seconds for which the task must run alone, or 0 if it may share a worker."""
+        record = self.records.get(task)
+        if record is None or record.cleared or record.incidents < INCIDENTS_TO_ISOLATE:
+            return 0.0
+        return min(INCIDENT_TTL, FIRST_PROBATION * (1 << min(record.incidents - INCIDENTS_TO_ISOLATE, 16)))
+
+    def end_probation(self, task: str) -> None:
+        if task in self.records:
+            self.records[task].cleared = True
+
+    def drop_expired_incidents(self, now: float) -> None:
+        while self.records:
+            task, record = next(iter(self.records.items()))
+            if now - record.last_incident < INCIDENT_TTL:
+                return
+            del self.records[task]
+
+
+class MemoryScope(NamedTuple):
+    """The jobs that share a limit."""
+
+    kind: ScopeKind
+    name: str
+
+    @property
+    def setting(self) -> str:
+        return f"memory.{self.kind}.{self.name}"
+
+
+Scopes = tuple[MemoryScope, ...]
+
+
+class MemoryLimits:
+    """This node's memory limits, in bytes. `worker_limit`: the limit for each single worker. A limit of the kind "node"
+    covers all workers.
+
+    `used`, `largest`: what each scope and the largest worker used at the last check.
+    """
+
+    def __init__(self, worker_limit: int | None = None) -> None:
+        self.worker_limit = worker_limit
+        self.limits: Mapping[MemoryScope, int] = {}
+        self.used: dict[MemoryScope, int] = {}
+        self.largest = 0
+
+    def find_scopes(self, job: Job, spec: TaskSpec) -> Scopes:
+        """Return those scopes of the job that have a memory limit."""
+        candidates = (
+            MemoryScope("task", qualify_rate_key(job.tenant, spec.name or "")),
+            MemoryScope("target", qualify_rate_key(job.tenant, spec.limits.rate_key or "")),
+            MemoryScope("tenant", job.tenant),
+        )
+        return tuple(scope for scope in candidates if scope in self.limits)
+
+    def count_allowed_workers(self, scopes: Scopes, maximum: int) -> int:
+        shares = (
+            limit // BYTES_PER_WORKER for scope, limit in self.limits.items() if _is_scope_applicable(scope, scopes)
+        )
+        return max(1, min([maximum, *shares]))
+
+    def find_workers_over_limit(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
+        """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
+        sizes = {index: size for index, (_, size) in enumerate(workers)}
+        self.largest, self.used = max(sizes.values(), default=0), {}
+        for index, size in list(sizes.items()):
+            if self.worker_limit is not None and size > self.worker_limit:
+                del sizes[index]
+                remedy = "worker_memory in node.toml or in `collect config`"
+                yield (
+                    index,
+                    KillReason(_explain_memory_limit("resources.worker_memory", self.worker_limit, remedy), "crash"),
+                )
+        for scope, limit in sorted(self.limits.items(), key=lambda item: item[1]):
+            within = [index for index in sizes if _is_scope_applicable(scope, workers[index][0])]
+            self.used[scope] = sum(sizes[index] for index in within)
+            if self.used[scope] > limit:
+                size = sizes.pop(index := max(within, key=sizes.__getitem__))
+                reason = _explain_memory_limit(scope.setting, limit, "that limit with `collect config set`")
+                yield index, KillReason(reason, "crash" if size > limit else "memory")
+
+
+def _is_scope_applicable(scope: MemoryScope, scopes: Scopes) -> bool:
+    return scope.kind == "node" or scope in scopes
+
+
+def _explain_memory_limit(key: str, limit: int, remedy: str) -> str:
+    return (
+        f"more memory was used than {key} = {limit >> 20} MiB; lower limits.batch_bytes or the size options of the "
+        f"task, or raise {remedy}"
+    )

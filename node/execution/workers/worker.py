@@ -1,0 +1,221 @@
+"""The main program of a worker process: `python -m collect_node.launcher node.execution.workers.worker FD PARENT`.
+
+A worker runs jobs until its socket closes or its node dies. It has the node's plugins and folders, but no
+keys, no ledger and no HTTP API.
+"""
+
+import asyncio
+import contextlib
+import ctypes
+import importlib
+import operator
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import uvloop
+
+from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.execution.host.environment import hide_credential_variables
+from node.execution.host.loop import StopReason
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
+from node.execution.host.programs import Programs
+from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import Sandboxes
+from node.execution.host.secrets import Secrets, replace_surrogates
+from node.execution.jobs.bundle import BundleProgress, BundleQueue, BundleRun
+from node.execution.jobs.job import JobRun, build_refusal_report
+from node.execution.workers.worker_protocol import (
+    FrameDecoder,
+    Heartbeat,
+    JobReported,
+    Message,
+    PluginCounted,
+    PluginLogged,
+    Ready,
+    SetWorkerRate,
+    StartBundle,
+    StartJob,
+    StopWorkerJob,
+    WorkerCalls,
+    WorkerReply,
+    WorkerSetup,
+    encode_frame,
+)
+from node.tuning import tune_arrow, tune_interpreter
+from plugins.http.session import SessionPool
+from plugins.net import NetworkRules
+from state.storage.cipher import Cipher
+
+TICK_INTERVAL = 0.25
+"""Seconds between two checks of deadlines and slow sources."""
+
+_PR_SET_PDEATHSIG = 1
+
+
+class NodeConnection(asyncio.Protocol):
+    """The worker's end of the socket, and the jobs that arrived through it."""
+
+    def __init__(self) -> None:
+        self._frames = FrameDecoder()
+        self._transport: asyncio.Transport
+        self._host: PluginHost
+        self._bundles: BundleQueue
+        self._counters = PluginCounters()
+        self._job_runs: dict[JobKey, JobRun] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._calls = WorkerCalls(self._send)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._on_tick()
+
+    def data_received(self, data: bytes) -> None:
+        for message in self._frames.feed(data):
+            match message:
+                case WorkerSetup():
+                    self._apply_setup(message)
+                case StartBundle(number, bundle):
+                    self._bundles.start_bundle(number, bundle)
+                case StartJob(job):
+                    self._start_job(job)
+                case StopWorkerJob(key, drain):
+                    self._stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
+                case SetWorkerRate(key, rate) if key in self._job_runs:
+                    self._job_runs[key].plugins.set_rate(rate)
+                case WorkerReply():
+                    self._calls.handle_reply(message)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- nothing can be reported any more
+        os._exit(0)
+
+    def _apply_setup(self, setup: WorkerSetup) -> None:
+        rules = NetworkRules(**setup.network)
+        module, _, factory = setup.registry.partition(":")
+        roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
+        self._host = PluginHost(
+            registry=operator.attrgetter(factory)(importlib.import_module(module))(),
+            secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
+            roots=roots,
+            sandboxes=Sandboxes(roots, rules),
+            metrics=self._counters.get_metrics,
+            log=self._forward_log,
+            http=SessionPool(rules).get_session,
+            network=rules,
+            cadence=setup.cadence,
+            ask=self._calls.call_service,
+            programs=Programs(setup.programs),
+            shared={},
+        )
+        self._bundles = BundleQueue(
+            self._host,
+            emit=self._report_bundle,
+            schedule=lambda run, _: self._spawn_task(self._run_bundle(run)),
+            slow=setup.cadence.member_seconds,
+        )
+        self._send(Ready())
+
+    def _start_job(self, job: Job) -> None:
+        try:
+            job_run = self._job_runs[job.key] = JobRun(JobPlugins(job, self._host), self._host, self._send_report)
+        except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
+            self._send_report(build_refusal_report(job, error))
+        else:
+            self._spawn_task(self._run_job(job_run))
+
+    def _spawn_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _run_job(self, job_run: JobRun) -> None:
+        if job_run.job.key.kind == "solo" and self._host.turn.is_over():
+            await self._host.turn.yield_turn()  # it can only be prompt in a turn of its own
+        await job_run.run()
+
+    async def _run_bundle(self, run: BundleRun) -> None:
+        await self._host.turn.yield_turn()
+        await self._bundles.run_bundle(run)
+
+    def _stop_job(self, key: JobKey, reason: StopReason) -> None:
+        if key in self._job_runs:
+            self._job_runs[key].control.request_stop(reason)
+        else:
+            self._bundles.stop_member(key, reason)
+
+    def _send_report(self, report: JobReport) -> None:
+        ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
+        frame = encode_frame(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
+        if ended and (counts := self._counters.take_counts()):  # the worker may be replaced before its next tick
+            frame = encode_frame(PluginCounted(counts)) + frame
+        self._transport.write(frame)
+
+    def _report_bundle(self, progress: BundleProgress) -> None:
+        try:
+            self._send(progress)
+        except UNENCODABLE:  # the member restarts as a separate job, which fails with an explanation
+            self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
+
+    def _forward_log(self, event: str, **fields: Any) -> None:
+        self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))
+
+    def _send(self, message: Message) -> None:
+        self._transport.write(encode_frame(message))
+
+    def _on_tick(self) -> None:
+        now = time.monotonic()
+        for job_run in list(self._job_runs.values()):
+            job_run.on_tick(now)
+        self._send(Heartbeat([key for key, run in self._job_runs.items() if run.control.committing]))
+        self._send_plugin_counts()
+        asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
+
+    def _send_plugin_counts(self) -> None:
+        if counts := self._counters.take_counts():
+            self._send(PluginCounted(counts))
+
+
+def _to_log_value(value: Any) -> Any:
+    return value if isinstance(value, float | bool | None) else replace_surrogates(str(value))
+
+
+def exit_with_parent(parent: int) -> None:
+    """Have the kernel kill this process when its parent dies. Exit at once if the parent is already dead.
+
+    Linux watches the thread that started this process, not the whole parent. That works because a node runs
+    its event loop in its main thread.
+    """
+    if sys.platform == "linux":
+        ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(0)
+
+
+async def serve_node(sock: socket.socket) -> None:
+    await asyncio.get_running_loop().create_unix_connection(NodeConnection, sock=sock)
+    await asyncio.Event().wait()
+
+
+def main() -> None:
+    descriptor, parent = (int(argument) for argument in sys.argv[1:3])
+    hide_credential_variables()
+    exit_with_parent(parent)
+    with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
+        Path("/proc/self/oom_score_adj").write_text("500")
+    tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
+    tune_arrow()
+    # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it
+        signal.siginterrupt(number, False)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    end = socket.socket(fileno=descriptor)
+    end.setblocking(False)
+    uvloop.run(serve_node(end))

@@ -1,0 +1,412 @@
+"""Assigns jobs to worker processes, shares the workers between tenants, and continues the jobs of dead workers.
+
+Invariants: a worker serves one tenant for its whole life, and there are at most `size` workers. Jobs under a limit of
+`memory` form a group with additional workers of its own, to which the same rules apply.
+
+Jobs that run a sink for another node form such a group too, but never wait: each tenant gets at least one worker. Their
+callers already hold a worker, so two nodes could otherwise wait for each other, and draining one would fail its caller.
+The deliveries of sites belong to that group, so a hostile one cannot stall or crash the workers of other tasks. A job
+of the group avoids workers that are strained, if necessary with a few more workers.
+
+A job goes to the worker of its tenant that has the fewest jobs. A bundle counts as one job. A new worker starts while
+all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a job that
+no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so that their
+steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there are more
+tenants than workers, they take turns.
+
+If a worker hangs or crashes while it serves several tasks, their jobs report "stopped" too, and the tasks become
+`suspects`. Only a task that had the worker to itself is blamed.
+"""
+
+import asyncio
+import contextlib
+import os
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, JobReport
+from node.execution.jobs.bundle import BundleProgress
+from node.execution.jobs.job import build_refusal_report, build_report
+from node.execution.workers.watchdog import (
+    MAX_STEP,
+    KillReason,
+    MemoryLimits,
+    MemoryScope,
+    Scopes,
+    Suspects,
+    get_task_id,
+)
+from node.execution.workers.worker_process import Worker, WorkerOwner
+from node.execution.workers.worker_protocol import SetWorkerRate
+
+IDLE_TIMEOUT = 60.0
+"""Seconds without a job until a worker exits. Longer ties up memory; shorter means more starts (0.3 s each)."""
+
+KEEP_WARM_SECONDS = 3900.0
+"""Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
+run then finds its plugins loaded.
+"""
+
+MEMBERS_PER_NEW_WORKER = 20_000
+"""Running this many bundle members costs about as much as starting a worker."""
+
+LINGER = 0.2
+"""Seconds for which an idle worker is kept from other tenants, because the next step of its run may be on its way."""
+
+LINGER_IF_SERVED = 5.0
+"""The same, if the other tenant already has a worker that can take the job."""
+
+DRAIN_AFTER = 1.0
+"""Seconds for which a job waits before a busy worker is drained for it. Most jobs end sooner by themselves."""
+
+TIME_SLICE = 10.0
+"""Seconds for which a tenant keeps its last worker while others wait. It doubles each time that a job is interrupted
+before it has committed anything, so that a long step is completed eventually.
+"""
+
+MAX_IDLE_CPU = 1.0
+"""Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
+
+EXTRA_SERVING_WORKERS = 2
+"""Workers that may start in place of strained ones. A site can keep this many busy."""
+
+_SERVING = MemoryScope("task", "(serving)")
+"""Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
+
+
+class _QueueKey(NamedTuple):
+    """`alone`: the jobs are suspects. They need an empty worker, and must not hold up the tenant's other jobs."""
+
+    tenant: str
+    scopes: Scopes
+    alone: bool
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Jobs that wait for a worker, each with its timeout. `since`: when the first of them became the next in line."""
+
+    since: float
+    jobs: dict[JobKey, tuple[Job, float | None]] = field(default_factory=dict)
+
+
+class WorkerPool:
+    """The workers of one node. The members of a dead worker's bundles leave them."""
+
+    def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
+        self._owner, self._size, self._memory = owner, size, memory
+        self.suspects = Suspects()
+        self._workers: list[Worker] = []
+        """All workers that are not reaped yet."""
+        self._queues: dict[_QueueKey, _Queue] = {}
+        self._warm_until: dict[str, float] = {}
+        self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
+        """Job -> how often it was drained in a row at the same position, that position, and when last."""
+        self._unserved = 0
+        """Members of bundles for which `find_spare_worker` has found no idle worker."""
+        self._last_tick: float | None = None
+
+    def submit_job(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
+        """Send the job to a worker, as soon as one can take it.
+
+        `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
+        plugin may be stuck without ever awaiting.
+        """
+        scopes = (*scopes, _SERVING) if job.key.kind in ("serve", "receive") else scopes
+        queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
+        self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
+        self._dispatch_jobs()
+        if job.key.kind == "warm" and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
+            self._owner.emit(build_report(job, "stopped"))
+
+    def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
+        """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
+        return None if self._queues else self._find_worker(tenant, scopes)
+
+    def find_spare_worker(self, tenant: str, members: int) -> Worker | None:
+        """Find a ready worker that runs only bundles, for a bundle that could also run on the event loop.
+
+        If many members find no idle worker, another one starts. One core is left to the node itself.
+        """
+        if self._queues:
+            return None
+        free = [worker for worker in self._list_available_workers(tenant, ()) if worker.ready and not worker.jobs]
+        best = min(free, key=lambda worker: worker.load, default=None)
+        max_workers = min(self._memory.count_allowed_workers((), self._size), (os.cpu_count() or 1) - 1)
+        if (best is None or best.load) and len(self._workers) < max_workers:
+            self._unserved += members
+            if self._unserved >= MEMBERS_PER_NEW_WORKER:
+                self._unserved = 0
+                with contextlib.suppress(OSError):  # the event loop keeps doing the work
+                    self._workers.append(Worker(self._owner, self, tenant))
+        return best
+
+    def keep_warm_worker(self, tenant: str) -> None:
+        """Keep one idle worker, because more jobs of the tenant will come."""
+        self._warm_until[tenant] = _get_loop_time() + KEEP_WARM_SECONDS
+
+    def stop_job(self, key: JobKey, *, drain: bool) -> None:
+        """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
+        if job := self._dequeue_job(key):
+            self._owner.emit(build_report(job, "stopped"))
+        for worker in self._workers:
+            if key in worker.jobs:
+                worker.stop_job(key, drain=drain)
+
+    def set_rate(self, key: JobKey, rate: float) -> None:
+        for queue in self._queues.values():
+            if key in queue.jobs:
+                job, timeout = queue.jobs[key]
+                queue.jobs[key] = replace(job, rate=rate), timeout
+        for worker in self._workers:
+            if key in worker.jobs:
+                worker.send(SetWorkerRate(key, rate))
+
+    def on_tick(self, now: float) -> None:
+        """Kill the workers that hang or use too much memory, stop idle ones, and make room for waiting jobs.
+
+        `now`: the time of the event loop.
+        """
+        elapsed = max(0.0, min(MAX_STEP, now - (self._last_tick or now)))
+        self._last_tick = now
+        if not self._workers:
+            return
+        for worker in self.list_live_workers():
+            worker.check_health(elapsed)
+            self._count_down_probation(worker, elapsed)
+        live = self.list_live_workers()
+        for index, verdict in self._memory.find_workers_over_limit([(worker.scopes, worker.memory) for worker in live]):
+            live[index].kill(verdict)
+        self._stop_idle_workers(now)
+        self.suspects.drop_expired_incidents(now)
+        self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
+        self._dispatch_jobs()
+        for queue_key, queue in self._sort_queues():
+            self._drain_worker_for_queue(queue_key, waited=now - queue.since, now=now)
+
+    async def close(self) -> None:
+        """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
+        self._queues.clear()
+        for worker in self._workers:
+            worker.jobs.clear()
+            worker.bundles.clear()
+            worker.disconnect()
+        await asyncio.gather(*(worker.exited for worker in self._workers))
+
+    # ---- assigning jobs
+
+    def list_live_workers(self) -> list[Worker]:
+        return [worker for worker in self._workers if not worker.leaving]
+
+    def _list_available_workers(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
+        """Return the workers that can take a job now. `suspect`: the job's task, if it must run alone."""
+        return [
+            worker
+            for worker in self.list_live_workers()
+            if (worker.tenant, worker.scopes) == (tenant, scopes)
+            and not (worker.draining or worker.unresponsive)
+            and (worker.reserved_for == suspect or not worker.load)
+        ]
+
+    def _count_workers(self, scopes: Scopes) -> Counter[str]:
+        """Count the busy workers of each tenant in this group."""
+        return Counter(worker.tenant for worker in self.list_live_workers() if worker.scopes == scopes and worker.load)
+
+    def _sort_queues(self) -> list[tuple[_QueueKey, _Queue]]:
+        """Order the queues: first those of the tenants with the fewest workers, then those that have waited longest."""
+        return sorted(
+            self._queues.items(),
+            key=lambda item: (self._count_workers(item[0].scopes)[item[0].tenant], item[1].since),
+        )
+
+    def _dispatch_jobs(self) -> None:
+        """Start the waiting jobs that a worker can take now."""
+        for queue_key, queue in self._sort_queues():
+            while queue.jobs:
+                job, timeout = next(iter(queue.jobs.values()))
+                try:
+                    if not self._try_start_job(job, timeout, queue_key.scopes):
+                        break
+                except OSError as error:
+                    self._owner.emit(build_refusal_report(job, error))
+                self._dequeue_job(job.key)
+                queue.since = _get_loop_time()
+
+    def _try_start_job(self, job: Job, timeout: float | None, scopes: Scopes) -> bool:
+        """Send the job to a worker. Returns False if it has to wait."""
+        task = get_task_id(job.key)
+        probation = self.suspects.compute_probation(task)
+        planner = self._find_planner(job) if job.plan is not None and job.plan.pinned and not probation else None
+        worker = planner or self._find_worker(job.tenant, scopes, suspect=task if probation else "")
+        if worker is None:
+            return False
+        if probation and not worker.load:
+            worker.reserved_for, worker.probation = task, probation
+        worker.start_job(job, timeout)
+        return True
+
+    def _find_planner(self, job: Job) -> Worker | None:
+        """Return the worker that holds the snapshot of a pinned shard."""
+        run = job.key.task, job.key.run
+        usable = (at for at in self.list_live_workers() if at.tenant == job.tenant and not at.draining)
+        return next((worker for worker in usable if run in worker.held_runs and not worker.reserved_for), None)
+
+    def _dequeue_job(self, key: JobKey) -> Job | None:
+        """Take a waiting job out of its queue."""
+        for queue_key, queue in self._queues.items():
+            if key in queue.jobs:
+                job, _ = queue.jobs.pop(key)
+                if not queue.jobs:
+                    del self._queues[queue_key]
+                return job
+        return None
+
+    def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
+        """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
+        available = self._list_available_workers(tenant, scopes, suspect)
+        group = [worker for worker in self._workers if worker.scopes == scopes]
+        if _SERVING in scopes:
+            calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
+            has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
+            available = calm if calm or has_room else available
+        best = min(available, key=lambda worker: worker.load, default=None)
+        if best is not None and (suspect or not best.load):
+            if not best.load and len(self._queues) <= 1:  # nobody else waits
+                best.turn_began = _get_loop_time()
+            return best
+        if len(group) < self._memory.count_allowed_workers(scopes, self._size) or (best is None and _SERVING in scopes):
+            self._workers.append(Worker(self._owner, self, tenant, scopes))
+            return self._workers[-1]
+        if any(worker.leaving for worker in group):  # its place is free in a moment
+            return best if any(worker.leaving and worker.load for worker in group) else None
+        idle = [worker for worker in group if _is_worker_replaceable(worker, urgent=best is None)]
+        if not idle:
+            return best
+        min(idle, key=lambda worker: worker.idle_since).disconnect()
+        return None
+
+    # ---- making room
+
+    def _stop_idle_workers(self, now: float) -> None:
+        warm = {tenant for tenant, until in self._warm_until.items() if now < until}
+        for worker in self.list_live_workers():
+            if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
+                worker.kill(KillReason("it kept computing after its last job", "stop"))
+            elif worker.tenant in warm and _SERVING not in worker.scopes:
+                warm.remove(worker.tenant)
+            elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
+                worker.disconnect()
+
+    def _drain_worker_for_queue(self, queue_key: _QueueKey, *, waited: float, now: float) -> None:
+        """Drain a busy worker for the jobs of this queue, unless room is already being made."""
+        group = [worker for worker in self._workers if worker.scopes == queue_key.scopes]
+        freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
+        if waited < DRAIN_AFTER or freeing >= sum(other.scopes == queue_key.scopes for other in self._queues):
+            return
+        counts = self._count_workers(queue_key.scopes)
+        busy = [worker for worker in group if worker.load and not (worker.draining or worker.leaving)]
+        candidates = [worker for worker in busy if self._must_yield_worker(worker, queue_key.tenant, counts, now)]
+        if not candidates or (freeing and counts[queue_key.tenant]):
+            return
+        worker = min(candidates, key=lambda other: (-counts[other.tenant], other.unresponsive, other.turn_began))
+        worker.draining = True
+        for key in worker.jobs:
+            worker.stop_job(key, drain=True)
+
+    def _must_yield_worker(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
+        """Decide whether the worker must make room for this tenant's job. `counts`: the busy workers of each tenant.
+
+        A turn does not end while the worker starts or does not respond. It could only be killed then, and a task that
+        hangs would be started again for ever instead of being blamed. The watchdog limits how long that takes.
+        """
+        surplus = counts[worker.tenant] - counts[tenant]
+        if worker.tenant == tenant:
+            if worker.reserved_for:  # the probation ends by itself
+                return False
+        elif surplus != 1 or counts[tenant]:
+            return surplus > 1
+        if not worker.ready or worker.unresponsive:
+            return False
+        interruptions = max((self._interrupted.get(key, (0,))[0] for key in worker.jobs), default=0)
+        return now - worker.turn_began >= TIME_SLICE * (1 << interruptions)
+
+    def _count_down_probation(self, worker: Worker, elapsed: float) -> None:
+        if worker.reserved_for and worker.ready:
+            worker.probation -= elapsed
+            if worker.probation <= 0 and worker.watchdog.responsive:
+                self.suspects.end_probation(worker.reserved_for)
+                worker.reserved_for, worker.turn_began = "", _get_loop_time()
+
+    # ---- what workers report
+
+    def on_report(self, report: JobReport) -> None:
+        if report.state == "stopped" and any(worker.draining for worker in self._workers):
+            count, position, _ = self._interrupted.get(report.key, (0, None, 0.0))
+            count = count + 1 if report.position == position else 0
+            self._interrupted[report.key] = count, report.position, _get_loop_time()
+        elif report.state != "progress":
+            self._interrupted.pop(report.key, None)
+        self._owner.emit(report)
+
+    def on_idle(self, worker: Worker) -> None:
+        worker.reserved_for = ""
+        if worker.draining:
+            worker.disconnect()
+        else:
+            self._dispatch_jobs()
+
+    def on_exit(self, worker: Worker, verdict: KillReason) -> None:
+        tasks = worker.tasks
+        blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
+        if verdict.fault in ("crash", "hang", "memory"):
+            self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
+        if tasks:
+            self._owner.log(
+                "a worker process died",
+                tenant=worker.tenant,
+                tasks=len(tasks),
+                bundles=len(worker.bundles),
+                cause=verdict.reason,
+            )
+        # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
+        fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
+        cannot_start = verdict.fault == "host" and not worker.ready
+        jobs, worker.jobs = worker.jobs, {}
+        for index, last in enumerate(jobs.values()):
+            state = "failed" if cannot_start or (fails and not index) else "stopped"
+            self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
+        self._workers.remove(worker)
+        self._dispatch_jobs()
+        for number, members in worker.bundles.items():
+            self._owner.on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
+
+
+def _get_loop_time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _is_worker_replaceable(worker: Worker, *, urgent: bool) -> bool:
+    """Check whether the worker is idle and may make room for another tenant. `urgent`: that one has no worker."""
+    if worker.load:
+        return False
+    idle, turn = _get_loop_time() - worker.idle_since, _get_loop_time() - worker.turn_began
+    return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
+
+
+def _build_crash_report(last: JobReport, state: str, reason: str, *, blamed: bool) -> JobReport:
+    """Build the final report of a job whose worker has died."""
+    counts = last.counts
+    # The next attempt reads and counts uncommitted records again.
+    committed = min(counts.read, counts.written + counts.skipped + counts.dead)
+    return replace(
+        last,
+        state=state,
+        counts=replace(counts, read=committed),
+        letters=(),
+        error=f"the worker process died ({reason})",
+        code=WORKER_DIED,
+        blamed=blamed,
+    )

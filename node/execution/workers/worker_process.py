@@ -1,0 +1,278 @@
+"""The node's end of one worker process: starts it, sends it jobs, receives their reports, and kills it.
+
+A worker is a fresh interpreter at the other end of a socket pair. It is spawned, not forked, because the node
+has threads. It exits when the socket closes, and the kernel kills it when its node dies.
+"""
+
+import asyncio
+import signal
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol, cast
+
+import psutil
+
+from node.calls import Ask
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
+from node.execution.host.loop import StopReason
+from node.execution.host.plugin_calls import CheckRunReading
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.jobs.bundle import BundleProgress
+from node.execution.jobs.job import build_report
+from node.execution.workers.spawning import spawn_worker
+from node.execution.workers.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
+from node.execution.workers.worker_protocol import (
+    FrameDecoder,
+    Heartbeat,
+    JobReported,
+    Message,
+    PluginCounted,
+    PluginLogged,
+    Ready,
+    StartBundle,
+    StartJob,
+    StopWorkerJob,
+    WorkerCall,
+    WorkerSetup,
+    answer_call,
+    encode_frame,
+)
+
+HOLD_TIMEOUT = 60.0
+"""Seconds after which a worker that has stopped asking about a run no longer counts as holding its snapshot."""
+EXIT_TIMEOUT = 5.0
+"""Seconds that a worker gets to exit by itself after its socket was closed."""
+
+_ACTIVITIES: dict[str, Activity] = {
+    psutil.STATUS_RUNNING: "running",
+    psutil.STATUS_STOPPED: "frozen",
+    psutil.STATUS_TRACING_STOP: "frozen",
+    psutil.STATUS_DISK_SLEEP: "frozen",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerOwner:
+    """What workers need from the runner.
+
+    `emit` receives the reports of all jobs, and `on_prompt` each `JobReported.prompt`. `ask` answers plugins' calls.
+    """
+
+    setup: WorkerSetup
+    emit: Callable[[JobReport], None]
+    on_progress: Callable[[BundleProgress], None]
+    on_prompt: Callable[[tuple[str, ...]], None]
+    log: Callable[..., None]
+    counters: PluginCounters
+    ask: Ask | None
+
+
+class WorkerListener(Protocol):
+    """The pool. `on_exit`: the process was reaped; its `jobs` and `bundles` hold the unfinished work."""
+
+    def on_report(self, report: JobReport) -> None: ...
+    def on_idle(self, worker: "Worker") -> None: ...
+    def on_exit(self, worker: "Worker", verdict: KillReason) -> None: ...
+
+
+class Worker(asyncio.Protocol):
+    """One worker process, which serves one tenant for its whole life. Raises OSError if it cannot be started.
+
+    `jobs`: the jobs that it runs, each with its latest report. Times are those of the event loop.
+    """
+
+    def __init__(self, owner: WorkerOwner, pool: WorkerListener, tenant: str, scopes: Scopes = ()) -> None:
+        loop = asyncio.get_running_loop()
+        self._owner, self._pool, self.tenant, self.scopes = owner, pool, tenant, scopes
+        self._frames = FrameDecoder()
+        self._transport: asyncio.Transport | None = None
+        self._unsent = [encode_frame(owner.setup)]
+        self._disconnected = False
+        self._kill_reason: KillReason | None = None
+        self._cpu = 0.0
+        self._calls: set[asyncio.Task[None]] = set()
+        self.watchdog = Watchdog()
+        self.jobs: dict[JobKey, JobReport] = {}
+        self.bundles: dict[int, set[JobKey]] = {}
+        """Bundle number -> its members that are not yet done and have not left."""
+        self.held_runs: dict[tuple[str, str], float] = {}
+        """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
+        self.ready = False
+        self.leaving = False
+        """It is exiting or dead, and not reaped yet."""
+        self.draining = False
+        """Its jobs were told to stop, to make room for others."""
+        self.reserved_for = ""
+        """The suspect that has this worker to itself, for another `probation` seconds."""
+        self.probation = 0.0
+        self.memory = 0
+        """Bytes of memory that it did not share with other processes at the last check."""
+        self.turn_began = self.idle_since = loop.time()
+        self.idle_cpu = 0.0
+        """Seconds of CPU time beyond its own housekeeping that it has used since its last job ended."""
+        self._process, ours = spawn_worker()
+        self.pid = self._process.pid
+        self._connecting = loop.create_task(loop.create_unix_connection(lambda: self, sock=ours))
+        self.exited: asyncio.Future[None] = loop.create_future()
+        """Done when the process has exited and was reaped."""
+
+    @property
+    def load(self) -> int:
+        return len(self.jobs) + len(self.bundles)
+
+    @property
+    def tasks(self) -> set[str]:
+        """The tasks that have unfinished work in this worker."""
+        return {get_task_id(key) for keys in (self.jobs, *self.bundles.values()) for key in keys}
+
+    @property
+    def unresponsive(self) -> bool:
+        return self.ready and not self.watchdog.responsive
+
+    def start_bundle(self, number: int, bundle: JobBundle) -> None:
+        self.bundles[number] = set(bundle.specs)
+        self.send(StartBundle(number, bundle))
+
+    def stop_member(self, key: JobKey, reason: StopReason) -> None:
+        self.stop_job(key, drain=reason is StopReason.DRAIN)
+
+    def start_job(self, job: Job, timeout: float | None) -> None:
+        if timeout is not None:
+            self.watchdog.limit_job(job.key, timeout)
+        self.jobs[job.key] = build_report(job, "progress")
+        self.send(StartJob(job))
+
+    def stop_job(self, key: JobKey, *, drain: bool) -> None:
+        """Tell the job to stop. If it does not, the worker is killed."""
+        self.watchdog.expect_stop(key)
+        self.send(StopWorkerJob(key, drain))
+
+    def send(self, message: Message) -> None:
+        """Send the message together with the others of this round of the event loop. Each write wakes the worker."""
+        self._unsent.append(encode_frame(message))
+        if self._transport is not None and len(self._unsent) == 1:
+            asyncio.get_running_loop().call_soon(self._write_unsent_frames, self._transport)
+
+    def _write_unsent_frames(self, transport: asyncio.Transport) -> None:
+        frames, self._unsent = self._unsent, []
+        if not transport.is_closing():
+            transport.write(b"".join(frames))
+
+    def check_health(self, elapsed: float) -> None:
+        """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
+        try:
+            process = psutil.Process(self.pid)
+            with process.oneshot():
+                used, times, status = process.memory_info(), process.cpu_times(), process.status()
+        except psutil.Error:  # it has just exited
+            self.memory = 0
+            return
+        self.memory = int(used.rss - getattr(used, "shared", 0))
+        cpu = times.user + times.system - self._cpu
+        self._cpu += cpu
+        if self.ready and not self.load:
+            self.idle_cpu = max(0.0, self.idle_cpu + min(cpu, elapsed) - elapsed / 20)
+        if verdict := self.watchdog.check(elapsed, cpu, _ACTIVITIES.get(status, "sleeping")):
+            self.kill(verdict)
+
+    def kill(self, verdict: KillReason) -> None:
+        self._kill_reason, self.leaving = verdict, True
+        self._process.kill()
+        self.disconnect()  # a child process may keep the other end of the socket open
+
+    def disconnect(self) -> None:
+        """Close the socket. The worker then exits; anything that it still sends is ignored."""
+        self._disconnected = self.leaving = True
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._write_unsent_frames(self._transport)
+        if self._disconnected:
+            self._transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        if self._disconnected:
+            return
+        for message in self._frames.feed(data):
+            match message:
+                case JobReported(report, prompt):
+                    if prompt:
+                        self._owner.on_prompt(prompt)
+                    self._on_report(report)
+                case BundleProgress():
+                    self._on_bundle_progress(message)
+                case Ready():
+                    self.ready, self.turn_began = True, asyncio.get_running_loop().time()
+                case Heartbeat(committing):
+                    self.watchdog.record_heartbeat(committing)
+                case PluginLogged(event, fields):
+                    self._owner.log(event, **fields)
+                case WorkerCall():
+                    self._calls.add(task := asyncio.create_task(self._answer_call(message)))
+                    task.add_done_callback(self._calls.discard)
+                case PluginCounted(counts):
+                    self._owner.counters.merge(counts)
+
+    async def _answer_call(self, request: WorkerCall) -> None:
+        if request.name == CheckRunReading.wire_name:
+            self.idle_since = now = asyncio.get_running_loop().time()
+            self.held_runs = {run: at for run, at in self.held_runs.items() if now - at < HOLD_TIMEOUT}
+            self.held_runs[str(request.arguments.get("task")), str(request.arguments.get("run"))] = now
+        self.send(await answer_call(request, self._owner.ask))
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
+        self._ending = asyncio.get_running_loop().create_task(self._reap_and_report_exit())
+
+    def _on_report(self, report: JobReport) -> None:
+        if report.key not in self.jobs:
+            return
+        if report.state == "progress":
+            self.jobs[report.key] = report
+        else:
+            del self.jobs[report.key]
+            self.watchdog.forget_job(report.key)
+        self._pool.on_report(report)
+        self._notify_if_idle()
+
+    def _on_bundle_progress(self, progress: BundleProgress) -> None:
+        if (members := self.bundles.get(progress.number)) is None:
+            return
+        stopping = self.watchdog.stops.keys() & members
+        progress.remove_from_members(members)
+        for key in stopping - members:
+            self.watchdog.forget_job(key)
+        if not members:
+            del self.bundles[progress.number]
+        self._owner.on_progress(progress)
+        self._notify_if_idle()
+
+    def _notify_if_idle(self) -> None:
+        if not self.load:
+            self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
+            self._pool.on_idle(self)
+
+    async def _reap_and_report_exit(self) -> None:
+        self.leaving = True
+        status = await asyncio.to_thread(_reap_process, self._process, kill_at_once=not self._disconnected)
+        exit_reason = KillReason(_describe_exit(status), "crash" if self.ready else "host")
+        self._pool.on_exit(self, self._kill_reason or exit_reason)
+        if not self.exited.done():
+            self.exited.set_result(None)
+
+
+def _reap_process(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
+    try:
+        return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        return process.wait()
+
+
+def _describe_exit(status: int) -> str:
+    try:
+        return f"killed by {signal.Signals(-status).name}" if status < 0 else f"exit status {status}"
+    except ValueError:
+        return f"signal {-status}"

@@ -1,0 +1,201 @@
+"""The messages between a node and its worker processes: MessagePack frames over a socket pair.
+
+    node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, SetWorkerRate, WorkerReply
+    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, WorkerCall
+
+A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
+socket is private. So a frame that does not decode is a bug, and the error is raised.
+"""
+
+import asyncio
+import itertools
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any, cast
+
+import msgspec
+
+from node.calls import Ask, Call, R, decode_call
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
+from node.execution.host.plugin_calls import PLUGIN_CALLS
+from node.execution.host.plugins import Cadence
+from node.execution.host.programs import NO_PROGRAMS, ProgramRules
+from node.execution.jobs.bundle import BundleProgress
+from node.problems import Refused, build_refusal
+
+_LENGTH = struct.Struct(">I")
+
+
+class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """Everything a worker needs to run plugins.
+
+    `registry`: the "module:callable" that creates the plugin registry. `network`: the arguments of NetworkRules.
+    """
+
+    registry: str
+    roots: dict[str, str]
+    private: list[str]
+    secrets: str | None
+    network: dict[str, Any]
+    cadence: Cadence
+    data_keys: tuple[bytes, ...] = ()
+    programs: ProgramRules = NO_PROGRAMS
+
+
+class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
+    """The answer to WorkerSetup."""
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
+    """Sent several times a second, to show that the worker's event loop runs. Not answered.
+
+    `committing`: the jobs that must stop, but are still saving their work.
+    """
+
+    committing: list[JobKey]
+
+
+class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
+    """Run a bundle. Answered by BundleProgress, until every member is accounted for."""
+
+    number: int
+    bundle: JobBundle
+
+
+class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    """Run a job. Answered by its reports."""
+
+    job: Job
+
+
+class StopWorkerJob(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    """Stop a job; `drain`: commit first. Answered by the job's last report."""
+
+    key: JobKey
+    drain: bool
+
+
+class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """Change the rate limit of a running job, in units per second."""
+
+    key: JobKey
+    rate: float
+
+
+class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A job's progress or its end. `prompt`: the names of its plugins, if `JobRun.ran_without_waiting` is set."""
+
+    report: JobReport
+    prompt: tuple[str, ...] = ()
+
+
+class PluginLogged(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """A log line of a plugin."""
+
+    event: str
+    fields: dict[str, Any]
+
+
+class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
+    """What plugins counted since the last message: plugin -> name -> amount."""
+
+    counts: dict[str, dict[str, int]]
+
+
+class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: its fields. Answered by WorkerReply."""
+
+    number: int
+    name: str
+    arguments: Any
+
+
+class WorkerReply(msgspec.Struct, frozen=True, array_like=True, tag=7):
+    """`value`: the answer, or the problem and `retry_after` if the request was refused."""
+
+    number: int
+    ok: bool
+    value: Any
+
+
+Message = (
+    WorkerSetup
+    | Ready
+    | Heartbeat
+    | StartBundle
+    | BundleProgress
+    | StartJob
+    | StopWorkerJob
+    | SetWorkerRate
+    | JobReported
+    | PluginLogged
+    | PluginCounted
+    | WorkerCall
+    | WorkerReply
+)
+
+_encoder = msgspec.msgpack.Encoder(enc_hook=repr)
+_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+
+
+def encode_frame(message: Message) -> bytes:
+    body = _encoder.encode(message)
+    return _LENGTH.pack(len(body)) + body
+
+
+class FrameDecoder:
+    """Splits a byte stream into messages."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[Message]:
+        """Yield the messages that `data` completes."""
+        self._buffer += data
+        offset = 0
+        while len(self._buffer) - offset >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(self._buffer, offset)
+            if len(self._buffer) - offset - _LENGTH.size < length:
+                break
+            offset += _LENGTH.size
+            yield _decoder.decode(bytes(self._buffer[offset : offset + length]))
+            offset += length
+        del self._buffer[:offset]
+
+
+class WorkerCalls:
+    """The worker's end: sends calls to the node and waits for the replies."""
+
+    def __init__(self, send: Callable[[WorkerCall], None]) -> None:
+        self._send = send
+        self._waiting: dict[int, asyncio.Future[WorkerReply]] = {}
+        self._numbers = itertools.count(1)
+
+    async def call_service(self, call: Call[R]) -> R:
+        """Send a call to the node and return its answer. Raises Refused."""
+        number = next(self._numbers)
+        future = self._waiting[number] = asyncio.get_running_loop().create_future()
+        try:
+            self._send(WorkerCall(number, call.wire_name, call))
+            reply = await future
+        finally:
+            del self._waiting[number]
+        if not reply.ok:
+            raise Refused.from_wire(reply.value)
+        return cast("R", msgspec.convert(reply.value, call.answer_type))
+
+    def handle_reply(self, message: WorkerReply) -> None:
+        future = self._waiting.get(message.number)
+        if future is not None and not future.done():
+            future.set_result(message)
+
+
+async def answer_call(request: WorkerCall, ask: Ask | None) -> WorkerReply:
+    """Answer one call of a worker, at the node's end."""
+    try:
+        if ask is None or request.name not in PLUGIN_CALLS:
+            raise build_refusal(501, "not-known-here", f"this node offers no {request.name}")
+        value = await ask(decode_call(PLUGIN_CALLS[request.name], request.arguments))
+    except Refused as refused:
+        return WorkerReply(request.number, False, refused.to_wire())
+    return WorkerReply(request.number, True, value)

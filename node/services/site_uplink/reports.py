@@ -1,0 +1,162 @@
+"""Describes a local task for the main mesh, without the values of its records.
+
+Errors often quote the value that caused them, and that value may be one that the task masks. So the text of an error
+leaves the site only if its code says that it is about the setup, such as a connection or a missing table. Of other
+errors, only fixed phrases and the names in the task itself are reported. Warnings of plugins are only counted.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from collect_node.plugin import Source
+from collect_node.plurals import format_count
+from collect_node.schema.sites import TaskReport
+from collect_node.schema.tasks import NO_NODE, QUARANTINED, ErrorEntry, Task
+from node.execution.pipeline import rewinds
+from node.spec.units import format_duration
+
+_SETUP_CODES = frozenset({
+    "access", "buffer", "buffer-full", "buffer-size", "busy", "connection", "credentials", "disk-full", "network",
+    "hidden-rows", "no-stream", "options", "path", "permission", "secret", "source-missing", "ssh", "tenant", "timeout",
+    "tls", "unreachable",
+})  # fmt: skip
+_LOG_SOURCES = ("postgresql-changes", "mysql-changes")
+"""Their errors with the code "server" list the settings that the server lacks."""
+_PHRASES = re.compile(
+    r"a source may only read|the query must be one SELECT|syntax error|error in your SQL syntax|not authorized"
+    r"|changes may be lost|has no primary key|database is locked|file is not a database"
+)
+_MISSING_NAME = re.compile(
+    r"""(?:has no field|no such column:|Unknown column|column(?= \S+ does not exist)|names(?= \S+, but))"""
+    r""" ["']?(?P<name>\w+)"""
+)
+_URL_PATH = re.compile(r"(https?://[^/\s]+)/\S*")
+"""The path of a request may contain a cursor, or a field of a parent record."""
+_QUOTED = re.compile(r'".*"', re.DOTALL)
+"""A query can make the database quote a value as if it were a name, for example with `card::regclass`."""
+_ROUTINE_DROP = re.compile(r"^not above the cursor$|^outside of the range$|run (reads|collects) it$")
+"""The reasons for which a source leaves out a record that belongs to another run."""
+_CAUSES = {
+    "dead-letters": "too many records were rejected",
+    "empty-input": "the input is empty or was rejected, so the earlier rows stay (expect.records = 0 allows no input)",
+    "field": "a field is missing or has an unusable value",
+    "nothing-usable": "no record was usable",
+    "program": "a program has failed",
+    "query": "the database has refused the query",
+    "record": "a record was rejected",
+    "records": "the number of records is not as expected",
+    "schema-changed": "the schema of the source has changed",
+    "source-changed": "the source has changed, so the task cannot continue from its position",
+    "source-damaged": "the source is damaged",
+    "value": "a value cannot be read or converted",
+}
+
+
+def redact_error(task: Task, code: str, text: str) -> str:
+    """Return what the main mesh may learn of an error."""
+    spec = msgspec.json.encode(task.spec).decode()
+    if code in _SETUP_CODES or (code == "server" and task.spec["source"]["plugin"] in _LOG_SOURCES):
+        if code == "source-missing" and task.spec["source"].get("query"):
+            known = f"{spec} {task.spec['source']['query']}".lower()
+            text = _QUOTED.sub(lambda quoted: quoted[0] if quoted[0][1:-1].lower() in known else "…", text)
+        return _URL_PATH.sub(lambda url: url[0] if url[0].rstrip(":;,") in spec else f"{url[1]}/…", text)
+    details = list(dict.fromkeys(_PHRASES.findall(text)))
+    if (missing := _MISSING_NAME.search(text)) and re.search(rf"\b{missing['name']}\b", spec):
+        details.append(f"there is no column {missing['name']}")
+    if re.fullmatch(r"http-[0-9]{3}", code):
+        details.append(f"the server answers with the status {code[5:]}")
+    code = "records" if "set expect.records" in text else code
+    code = "empty-input" if "so the earlier result stays" in text else code  # a failed publish keeps only its text
+    cause = _CAUSES.get(code, "collection has failed") + (f" ({', '.join(details)})" if details else "")
+    if "--full-refresh" in text:
+        cause += f"; `collect run {task.name} --site SITE --full-refresh` collects everything again"
+    return f"{cause}; the message may quote records, so it stays at the site: {_format_command('why', task)}"
+
+
+def _describe_held_names(task: Task) -> list[str]:
+    """The names stay at the site, because the keys of a document may be data."""
+    if task.run is None or not task.run.held_back:
+        return []
+    text = (
+        f"new tables or columns are held back ({len(task.run.held_back):,}), because the task hides fields; "
+        f"{_format_command('show', task)} at the site lists them, and "
+        f"`collect run {task.name} --accept-new` copies them"
+    )
+    return [text]
+
+
+def _format_command(command: str, task: Task) -> str:
+    return f"`collect {command} {task.name} --tenant {task.tenant}`"
+
+
+def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskReport:
+    """Build the report of a task. `error`: that of its current run, or else of the last one."""
+    report = TaskReport(
+        task=main_id,
+        state=task.state,
+        last_run=task.last_run or "",
+        warnings=[*_describe_held_names(task), *_list_warnings(task)],
+        dead_letters=task.dead_letters,
+        lag=task.changes.lag_s if task.changes else None,
+    )
+    if task.state == "running" and not task.reason and task.spec["source"].get("idle") == "never":
+        report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
+    elif error is not None:
+        report.code, report.error = error.code, redact_error(task, error.code, error.reason)
+    elif task.last_run == "failed":  # the next run has begun
+        report.code, report.error = "failed", redact_error(task, "", task.last_error or "")
+    elif (task.reason or "").startswith(NO_NODE):
+        report.code, report.error = "no-node", task.reason or ""
+    elif (task.reason or "").startswith(QUARANTINED):
+        report.code = QUARANTINED
+        report.error = f"it was paused, because it kept hanging or crashing; see {_format_command('why', task)} there"
+    return report
+
+
+def _list_warnings(task: Task) -> Iterator[str]:
+    where = f"see {_format_command('show', task)} at the site"
+    for table in task.changes.tables if task.changes else ():
+        if table.state == "stopped":
+            yield f"the table {table.name} is no longer followed; {where}"
+    if (run := task.run) is not None:
+        yield from (f"the last run is unusual: {anomaly.cause}" for anomaly in run.anomalies)
+        if count := sum(not rewinds.WARNING.match(text) for text in run.warnings):
+            yield f"the last run has {format_count(count, 'warning')}; {where}"
+        if run.records.changed_values:
+            yield f"some values of the last run were not stored exactly; {where}"
+        if not all(map(_ROUTINE_DROP.search, run.records.dropped)):
+            yield f"the source has left out some records of the last run; {where}"
+
+
+def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
+    """Say which streams went back. `earlier`: the last result, which holds until another run has checked the source."""
+    if task.run is None or task.run.state not in ("succeeded", "partial"):
+        return earlier
+    texts = []
+    for match in filter(None, map(rewinds.WARNING.match, task.run.warnings)):
+        only = f" --stream {shlex.quote(match['stream'])}" if match["stream"] else ""
+        texts.append(
+            f"{match[0]} to copy all rows again, run `collect run {task.name} --site SITE --full-refresh{only}`"
+        )
+    return texts
+
+
+def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, float | None]) -> str:
+    """Say what happens at the source while this task does not collect; "" if it can wait.
+
+    `retentions`: task -> the seconds for which its source keeps its log, if it has said so.
+    """
+    changes, plugin = task.changes, task.spec["source"]["plugin"]
+    if changes is not None and changes.slot:
+        size = "" if changes.retained_bytes is None else f" (now {changes.retained_bytes >> 20:,} MiB)"
+        return f"the log of the source is growing{size} and can fill its disk, because the slot {changes.slot} keeps it"
+    if source.captures_changes and (retention := retentions.get(task.id)) and changes is not None:
+        left = retention - (changes.lag_s or 0)
+        when = f"may expire in about {format_duration(left)}" if left > 0 else "may have expired"
+        return f"the log of the source covers {format_duration(retention)}, so the oldest uncollected changes {when}"
+    if source.captures_changes or plugin == "redis-stream":
+        return "the log of the source may expire or be trimmed before its changes are collected"
+    return "" if source.replayable else "the queue of the source is growing"

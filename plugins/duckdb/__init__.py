@@ -1,0 +1,10 @@
+"""DuckDB: its dialect for the source and the sink `sql`.
+
+    dialect  implements `plugins.sql.database`
+    types    maps DuckDB's types to ours, and back
+    file     opens a file only while it is used, and confines the SQL that runs on it
+    session  runs statements and transactions in a thread
+    values   moves values between DuckDB and Arrow
+
+May import `plugins.sql`, and the modules directly below `plugins`.
+"""

@@ -1,0 +1,421 @@
+"""DuckDB. Rows are loaded and read as Arrow tables. `file` explains how the file is shared."""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+import datetime as dt
+import re
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, types
+from collect_node.plugin.types import Field, Type
+from collect_node.plugin.values import build_converter, has_python_form
+from plugins.duckdb import types as duckdb_types
+from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
+from plugins.sql.database import (
+    PLACEHOLDER,
+    ChangeCounter,
+    Column,
+    Database,
+    FetchRows,
+    Row,
+    RowPage,
+    SortKey,
+    TableChange,
+    TableIndex,
+    TableName,
+    TableSchema,
+    WriteRules,
+    digest_file_versions,
+    join_and,
+)
+from plugins.sql.url import ConnectionSettings, Dialect
+from plugins.sql.values import describe_decimal
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+T = TypeVar("T")
+
+_IN_SCHEMA = f"database_name = current_database() AND lower(schema_name) = lower(coalesce({PLACEHOLDER}, 'main'))"
+_OF_TABLE = f"{_IN_SCHEMA} AND lower(table_name) = lower({PLACEHOLDER})"
+_NAME = r'"(?:[^"]|"")*"'
+_CONFLICT_KEY = re.compile(rf"ON CONFLICT \(({_NAME}(?:, {_NAME})*)\)")
+_INDEX_COLUMNS = re.compile(rf"\(((?:\w+|{_NAME})(?:, (?:\w+|{_NAME}))*)\);$")
+_CREATE_UNIQUE = re.compile(rf'CREATE UNIQUE INDEX (?:{_NAME}|[^("])*')
+_ISO_INTERVAL = (
+    "coalesce(nullif(rtrim('P' || concat(nullif(year({0}), 0) || 'Y', nullif(month({0}), 0) || 'M', "
+    "nullif(day({0}), 0) || 'D', 'T', nullif(hour({0}), 0) || 'H', nullif(minute({0}), 0) || 'M', "
+    "rtrim(rtrim(CAST(nullif(microsecond({0}), 0) * 0.000001 AS VARCHAR), '0'), '.') || 'S'), 'T'), 'P'), "
+    "CASE WHEN {0} IS NOT NULL THEN 'PT0S' END)"
+)
+"""An interval as PostgreSQL writes it."""
+
+
+class Duckdb(Database):
+    name = "DuckDB"
+    nulls_last = takes_tables = swaps_tables = is_columnar = True
+    row_comparisons = False
+    for_update = for_share = ""  # a transaction has the file for itself
+    types = {"name": "VARCHAR", "integer": "BIGINT", "text": "VARCHAR", "timestamp": "TIMESTAMPTZ"}
+    column_commit_bytes = 96 << 20  # each commit rewrites the last row group, and DuckDB logs small commits first
+
+    def __init__(self, settings: ConnectionSettings) -> None:
+        self.label, self._settings = settings.url.path, settings
+
+    async def connect(self) -> Self:
+        if not self._settings.target and not self._settings.file.is_file():
+            raise Permanent(f"{self.label}: no such file; check the path and the root", code="source-missing")
+        self._session = Session(self._settings)
+        return self
+
+    async def close(self) -> None:
+        await self._session.close()
+
+    def quote_table(self, schema: str | None, name: str) -> str:
+        """Name the database too. A schema that is named like the file would be ambiguous."""
+        return self.quote_name(self._session.file.catalog, schema, name) if schema else self.quote_name(name)
+
+    # ---- statements
+
+    async def execute(self, statement: str, *values: Any) -> None:
+        await self._session.execute(statement, values)
+
+    async def execute_script(self, script: str) -> bool:
+        return await self._session.execute_script(script)
+
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        return await self._session.run(lambda db: fetch_result(db, statement, values))
+
+    async def fetch_page(
+        self,
+        statement: str,
+        values: Sequence[Any],
+        large_columns: Sequence[int] = (),  # noqa: ARG002 -- Arrow knows the size of all columns
+        max_bytes: int = 0,
+    ) -> RowPage:
+        from plugins.duckdb import values as duckdb_values
+
+        return await self._read_result(statement, values, lambda reader: duckdb_values.read_page(reader, max_bytes))
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Copy the result to a temporary file first, so that the database is free while the sinks store the rows."""
+        from plugins.duckdb.values import build_page, spill_batches
+
+        rest = await self._read_result(statement, values, lambda reader: spill_batches(reader.schema, reader))
+
+        async def fetch_rows(count: int) -> RowPage:
+            nonlocal rest
+            rows, rest = rest.slice(0, count), rest.slice(min(count, len(rest)))
+            return build_page(rows) if len(rows) else RowPage([])
+
+        yield fetch_rows
+
+    async def _read_result(self, statement: str, values: Sequence[Any], read: Callable[[Any], T]) -> T:
+        from plugins.duckdb.values import FETCH_ROWS
+
+        def read_batches(db: Any) -> T:
+            with bind_parameters(db, statement, values) as (parsed, parameters):
+                return read(db.sql(parsed, params=parameters).to_arrow_reader(FETCH_ROWS))
+
+        return await self._session.run(read_batches)
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        if not read_only:  # a single statement already reads a consistent snapshot
+            await self._session.begin()
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        await self._session.end(commit=commit)
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- the contract's
+        return f"a snapshot would have kept other programs from writing to {self.label}"
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        return {"": digest_file_versions(self._settings.file, ".wal")}
+
+    # ---- the catalogue
+
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        statement = f"SELECT table_name, estimated_size FROM duckdb_tables() WHERE {_IN_SCHEMA} ORDER BY 1"
+        return {name: rows for name, rows in await self.fetch_rows(statement, schema) if name[:9] != "_collect_"}
+
+    async def list_other_schemas(self, schema: str) -> list[str]:
+        where = f"database_name = current_database() AND schema_name <> {PLACEHOLDER}"
+        rows = await self.fetch_rows(f"SELECT DISTINCT schema_name FROM duckdb_tables() WHERE {where}", schema)
+        return sorted(name for (name,) in rows)
+
+    async def ensure_schema(self, schema: str) -> None:
+        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(schema)}")
+
+    async def _read_catalogue(self, view: str, columns: str, schema: str | None, name: str) -> Sequence[Row]:
+        return await self.fetch_rows(f"SELECT {columns} FROM duckdb_{view}() WHERE {_OF_TABLE}", schema, name)
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        return next((sql for (sql,) in await self._read_catalogue("tables", "sql", schema, name)), None)
+
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        """The function `hash` is faster, but its values may change with the version of DuckDB."""
+        row = f"md5_number_lower(row({', '.join(columns)})::VARCHAR)"
+        statement = f"SELECT count(*), sum({row})::VARCHAR FROM {table}"
+        [[count, total]] = await self.fetch_rows(statement)
+        return f"{count} {total}"
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        views = f"SELECT 1 FROM duckdb_views() WHERE {_OF_TABLE.replace('table_name', 'view_name')}"
+        if await self.read_table_version(schema, name) is None and not await self.fetch_rows(views, schema, name):
+            return None
+        constraints = await self._read_catalogue(
+            "constraints", "constraint_type, constraint_column_names", schema, name
+        )
+        required = {names[0] for kind, names in constraints if kind == "NOT NULL"}
+        described = await self.describe_columns(self.quote_table(schema, name))
+        columns = {column.name: replace(column, nullable=column.name not in required) for column in described}
+        indexed = [(names, True) for kind, names in constraints if kind in ("PRIMARY KEY", "UNIQUE")]
+        spellings = {spelling: column.name for column in described for spelling in (column.name, column.quoted)}
+        for sql, unique in await self._read_catalogue("indexes", "sql, is_unique", schema, name):
+            if match := _INDEX_COLUMNS.search(sql):
+                indexed.append(([*map(spellings.get, re.findall(rf"\w+|{_NAME}", match[1]))], unique))
+        indexes = [TableIndex(tuple(at), unique, {*at} <= required) for at, unique in indexed if None not in at]
+        key = next((names for kind, names in constraints if kind == "PRIMARY KEY"), ())
+        return TableSchema(columns=columns, key=tuple(key), indexes=indexes)
+
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        def describe_result(db: Any) -> list[Column]:
+            with bind_parameters(db, f"SELECT * FROM {source} LIMIT 0", ()) as bound:
+                return [self._describe_column(name, native) for name, native, *_ in db.execute(*bound).description]
+
+        return await self._session.run(describe_result)
+
+    def _describe_column(self, name: str, native: Any) -> Column:
+        own, quoted = duckdb_types.from_native_type(native), self.quote_name(name)
+        plain, kind, convert = duckdb_types.to_native_type(own), own.kind, None
+        select = quoted if str(native) == plain or own.kind == "datetime" else f"CAST({quoted} AS {plain})"
+        if own.kind == "decimal":
+            select, (kind, convert) = f"CAST({quoted} AS VARCHAR)", describe_decimal(own.precision or 0, own.scale)
+        elif own.kind == "interval":
+            select = _ISO_INTERVAL.format(quoted)
+        elif own.kind in (*types.INTEGER_RANGES, *types.FLOAT_KINDS):
+            kind = "number" if own.kind in types.FLOAT_KINDS else "integer"
+        return Column(
+            name=name,
+            quoted=quoted,
+            select=select,
+            kind=kind,
+            type=str(native),
+            to_json=convert,
+            value_type=own,
+            native=(duckdb_types.SYSTEM, plain if own.children else str(native)),
+            driver_kind={"integer": own.kind, "number": "float64", "boolean": "boolean"}.get(kind, "text"),
+        )
+
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        described = "column_name, NOT is_nullable, column_default IS NOT NULL OR is_generated, is_generated, false"
+        kinds = await self._read_catalogue("constraints", "constraint_type IN ('PRIMARY KEY', 'UNIQUE')", schema, name)
+        unique = sum(flag for (flag,) in (*kinds, *await self._read_catalogue("indexes", "is_unique", schema, name)))
+        triggers = await self._read_catalogue("triggers", "''", schema, name)
+        return WriteRules.from_rows(await self._read_catalogue("columns", described, schema, name), unique, triggers)
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("referenced_table", "table_name") if incoming else ("table_name", "referenced_table")
+        return await self.fetch_rows(
+            f"SELECT constraint_name, NULL, {other}, unnest(constraint_column_names), unnest(referenced_column_names) "
+            "FROM duckdb_constraints() WHERE constraint_type = 'FOREIGN KEY' "
+            f"AND {_OF_TABLE.replace('table_name', own)}",
+            schema,
+            name,
+        )
+
+    # ---- definitions
+
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
+        return duckdb_types.choose_column(field)
+
+    async def share_definition(self, table: str) -> None:
+        """Do nothing: a transaction has the file for itself."""
+
+    async def _has_clause(self, schema: str | None, name: str, pattern: str) -> bool:
+        definition = re.sub(rf"{_NAME}|'[^']*'", "", await self.read_table_version(schema, name) or "")
+        return re.search(rf"\b({pattern})\b", definition) is not None
+
+    async def _is_copyable(self, schema: str | None, name: str) -> bool:
+        """Check that `_create_copy` would lose nothing of a table but its indexes."""
+        for view, test in (("tables", "comment NOT NULL"), ("columns", "comment NOT NULL"), ("triggers", "true")):
+            if (True,) in await self._read_catalogue(view, test, schema, name):
+                return False
+        has_more = await self._has_clause(schema, name, "COLLATE|GENERATED ALWAYS|FOREIGN KEY|USING COMPRESSION")
+        return not (has_more or await self.read_foreign_keys(schema, name, incoming=True))
+
+    async def _create_copy(self, schema: str | None, name: str, copy: str, change: TableChange) -> None:
+        """Create an empty table with the columns, defaults, checks and unique keys of another, and with a change."""
+        table = await self.describe_table(schema, name)
+        assert table is not None
+        fields = {at: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for at, old in table.columns.items()}
+        fields |= {column.name: column for column in change.columns}
+        rows = await self._read_catalogue("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
+        parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]
+        constraints = await self._read_catalogue("constraints", "constraint_type, constraint_text", schema, name)
+        parts += [text for kind, text in constraints if kind in ("CHECK", "UNIQUE")]
+        if key := table.key if change.key is None else change.key:
+            parts.append(f"PRIMARY KEY ({self.quote_columns(key)})")
+        await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} ({', '.join(parts)})")
+
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+        async with self.transaction():
+            is_table = await self.read_table_version(schema, name) is not None
+            if unchecked or not is_table or await self._has_clause(schema, name, "GENERATED ALWAYS"):
+                return
+            await self._create_copy(schema, name, copy, TableChange(()))
+            for number, (sql,) in enumerate(await self._read_catalogue("indexes", "sql", schema, name)):
+                if head := _CREATE_UNIQUE.match(sql):
+                    index = f"{self.quote_name(f'{copy}_{number}')} ON {self.quote_table(schema, copy)}"
+                    await self.execute(f"CREATE UNIQUE INDEX {index} {sql[head.end() :]}")
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
+        quoted, copy = self.quote_table(schema, name), "_collect_altered"
+        if await self._is_copyable(schema, name):
+            await self._create_copy(schema, name, copy, change)
+            indexes = await self._read_catalogue("indexes", "sql", schema, name)
+            if not change.empty:
+                await self.execute(f"INSERT INTO {self.quote_table(schema, copy)} SELECT * FROM {quoted}")
+            await self._replace_table(schema, name, copy)
+            for (statement,) in indexes:
+                await self.execute(statement)
+            return
+        if change.key is not None and tuple(change.key) != table.key:
+            raise Permanent(f"{self.label}: DuckDB cannot change the primary key of table {name}", code="query")
+        for new in change.columns:
+            old, alter = table.columns[new.name], f"ALTER TABLE {quoted} ALTER {self.quote_name(new.name)}"
+            if new.native and new.native != old.native:
+                await self.execute(f"{alter} TYPE {new.native[1]}{' USING NULL' * change.empty}")
+            if new.nullable != old.nullable:
+                await self.execute(f"{alter} {'DROP' if new.nullable else 'SET'} NOT NULL")
+
+    async def _replace_table(self, schema: str | None, name: str, new: str) -> None:
+        await self.execute(f"DROP TABLE IF EXISTS {self.quote_table(schema, name)}")
+        await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} RENAME TO {self.quote_name(name)}")
+
+    async def is_swappable(self, schema: str | None, name: str) -> bool:
+        is_plain = await self._is_copyable(schema, name) and not await self._has_clause(
+            schema, name, "DEFAULT|CHECK|UNIQUE"
+        )
+        return is_plain and not await self._read_catalogue("indexes", "1", schema, name)
+
+    async def wait_for_readers(self) -> bool:
+        return True
+
+    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
+        if await self._read_catalogue("indexes", "1", schema, new):
+            return False
+        await self.execute(f"ALTER TABLE {self.quote_table(schema, new)} DROP COLUMN {self.quote_name(dropped_column)}")
+        await self._replace_table(schema, name, new)
+        return True
+
+    # ---- values
+
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        return column
+
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
+        if column.kind == "integer" and type(value) is int:
+            return PLACEHOLDER, value
+        if column.kind in ("binary", "interval") or column.value_type.children:
+            return self.bind_encoded(column, self.encode_column(column, [value])[0])
+        return f"CAST({PLACEHOLDER} AS {column.type})", str(value)
+
+    def build_sort_key(self, column: Column) -> SortKey:
+        """Use the text of a value as its position. Sort text by its bytes: a collation takes two keys for one."""
+        key = super().build_sort_key(column)
+        if column.kind == "integer":
+            return key
+        return replace(
+            key,
+            expression=key.expression + ' COLLATE "binary"' * (column.type == "VARCHAR"),
+            select=f"CAST({column.quoted} AS VARCHAR)",
+            decode=None,
+            bind=lambda text: (f"CAST({PLACEHOLDER} AS {column.type})", str(text)),
+        )
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:
+        digest = f"sha256(CAST([{', '.join(f'CAST({column.quoted} AS VARCHAR)' for column in columns)}] AS JSON))"
+        return Column(name="", quoted=digest, select=digest, kind="text", type="VARCHAR")
+
+    def can_store_special(self, target: Type, value: Any) -> bool:
+        from plugins.duckdb import values as duckdb_values
+
+        return duckdb_values.can_store_special(target, value)
+
+    def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        from plugins.duckdb.values import encode_interval
+
+        if not has_python_form(values, column.value_type):
+            convert = build_converter(column.value_type)
+            values = [None if value is None else convert(value) for value in values]
+        if column.kind == "interval":
+            return [None if value is None else encode_interval(value) for value in values]
+        return values
+
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
+        cast = f"CAST({PLACEHOLDER} AS {column.type})"
+        if column.value_type.children or (isinstance(value, str) and column.kind in ("date", *types.TIMED_KINDS)):
+            rows = _build_table({"value": [value]}, [column])
+            return f"(SELECT CAST(value AS {column.type}) FROM {PLACEHOLDER})", ArrowParameter(rows)
+        if isinstance(value, Decimal | dt.date | dt.time):
+            return cast, format(value, "f") if isinstance(value, Decimal) else value.isoformat()
+        return cast, value if isinstance(value, int | bytes | None) else str(value)
+
+    async def delete_one_row(self, table: str, row: Sequence[tuple[Column, Any]]) -> bool:
+        where = join_and(self._match_value(column, value) for column, value in row)
+        statement = f"DELETE FROM {table} WHERE rowid = (SELECT min(rowid) FROM {table} WHERE {where.text})"
+        [[count]] = await self._session.execute(statement, where.values)
+        if count > 1:
+            raise Permanent(f"table {table} has no key, and its column rowid hides DuckDB's own", code="refused")
+        return bool(count)
+
+    async def insert_rows(
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
+    ) -> None:
+        described = await self.describe_columns(
+            f"(SELECT {self.quote_columns(columns)} FROM {self.quote_table(schema, table)})"
+        )
+        await self.insert_table(schema, table, described, _build_table(columns, described), on_conflict)
+
+    def can_insert_table(self, columns: Sequence[Column], rows: "pa.Table") -> bool:  # noqa: ARG002 -- the contract's
+        return not any(column.kind == "interval" or column.type.endswith("HUGEINT") for column in columns)
+
+    async def insert_table(
+        self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
+    ) -> None:
+        names = [column.name for column in columns]
+        listed, source = self.quote_columns(names), PLACEHOLDER
+        if key := _CONFLICT_KEY.match(on_conflict):  # of several rows with one key, DuckDB would keep the first
+            last = f"row_number() OVER (PARTITION BY {key[1]} ORDER BY _collect_row DESC) = 1"
+            numbered = f"SELECT *, row_number() OVER () AS _collect_row FROM {source}"
+            source = f"(SELECT * FROM ({numbered}) QUALIFY {last} ORDER BY _collect_row)"
+        into = self.build_insert_prefix(self.quote_table(schema, table), listed)
+        statement = f"{into} SELECT {listed} FROM {source} WHERE true {on_conflict}"
+        await self.execute(statement, ArrowParameter(rows.rename_columns(names)))
+
+
+def _build_table(values: Mapping[str, Sequence[Any]], columns: Sequence[Column]) -> "pa.Table":
+    import pyarrow as pa
+
+    from plugins.duckdb.values import build_column
+
+    try:
+        return pa.table([*map(build_column, values.values(), (column.value_type for column in columns))], [*values])
+    except (pa.ArrowException, ValueError, OverflowError) as error:
+        raise Permanent(f"DuckDB cannot store a value: {error}", code="value") from None
+
+
+DIALECT = Dialect(
+    schemes=("duckdb",),
+    create_database=Duckdb,
+    suffixes=(".duckdb", ".ddb"),
+    package="duckdb",
+    choose_column=duckdb_types.choose_column,
+)

@@ -1,0 +1,19 @@
+"""MySQL and MariaDB: their dialect for the source and the sink `sql`, and change data capture.
+
+    dialect        implements `plugins.sql.database` with asyncmy
+    types          maps their types to ours, and back
+
+    changes        the source `mysql-changes`
+    server         checks the settings of the server
+    position       names a place in the binary log
+    transactions   finds the committed events
+    statements     classifies DDL statements
+    catalog        knows the columns that each table had at a place in the log
+    rows           turns rows into changes
+
+    binlog_stream  receives the log
+    binlog_events  parses its events
+    binlog_rows    decodes its rows, with `binlog_values`, `binlog_json`, `binlog_members` and `binlog_charsets`
+
+May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the modules directly below `plugins`.
+"""

@@ -1,0 +1,450 @@
+"""Change data capture (CDC) for MySQL and MariaDB, from the binary log.
+
+`transactions` finds the committed events, `catalog` knows the columns of their time, and `rows` makes
+changes of them. Whatever the log does not describe row by row leads to a load of the tables that it may have touched.
+"""
+
+import asyncio
+import functools
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Annotated, Any, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, Permanent, PluginContext, Record, Retryable, Schema
+from collect_node.plugin.changes import (
+    CHANGE,
+    PREVIOUS_KEY,
+    UNCHANGED,
+    ChangeContext,
+    ChangePosition,
+    ChangePreview,
+    TableState,
+)
+from collect_node.plugin.options import InvalidOption, about
+from plugins.changes.log import CatalogChange, Change, Commit, Event, Reload, TableInfo, TablePage, Truncate
+from plugins.mysql import server as mysql_server
+from plugins.mysql.binlog_events import Rows, TableMap
+from plugins.mysql.binlog_rows import TableMismatch, read_layout
+from plugins.mysql.binlog_stream import BinlogStream
+from plugins.mysql.catalog import LogCatalog, TableDefinition, read_definition
+from plugins.mysql.dialect import DIALECT, Mysql
+from plugins.mysql.position import BinlogPosition, LogOffset
+from plugins.mysql.rows import ChangeDecoder, RowPair
+from plugins.mysql.server import MysqlServer
+from plugins.mysql.statements import Cascade, TableName
+from plugins.mysql.transactions import Executed, Gap, Step, TransactionReader
+from plugins.sql.connection import connect_database
+from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
+from plugins.sql.reading.relation import Relation
+
+EVENTS_PER_READ = 4000
+"""`read_events` returns after this many, even within a transaction."""
+SNAPSHOT_ATTEMPTS = 200
+"""How often MySQL is asked for a snapshot during whose start no transaction is logged."""
+
+
+class MysqlChangesOptions(SqlChangesOptions):
+    url: Annotated[str, about("The database, without the password.", DIALECT.example_url)] = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.parsed_url.dialect != DIALECT or not (self.parsed_url.database or self.schema):
+            raise InvalidOption("url", "must name a database of MySQL or MariaDB", allowed=DIALECT.example_url)
+
+
+class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
+    """Changes of the tables of a MySQL or MariaDB database. Each record is a row as it is after the change."""
+
+    defining_options = frozenset({
+        "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "path", "engine",
+    })  # fmt: skip
+    _server: MysqlServer
+    _catalog: LogCatalog
+    _reader: TransactionReader
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._database = self.options.schema or self.options.parsed_url.database
+        self._stream: BinlogStream | None = None
+        self._steps: deque[Iterator[Step]] = deque()
+        """What remains of the events that were received."""
+        self._decoders: dict[TableMap, tuple[TableDefinition, ChangeDecoder]] = {}
+        self._file_sizes: dict[int, int] = {}
+        self._label, self._mirrors = "", False
+
+    async def shutdown(self) -> None:
+        stream, self._stream = self._stream, None
+        try:
+            if stream is not None:
+                await stream.close()
+        finally:
+            await super().shutdown()
+
+    async def check_connection(self) -> None:
+        async with self.borrow_connection() as db:
+            self._require_nothing(db, await self._list_problems(db, await MysqlServer.read(db)))
+            if self.only_table:  # one of several may have been dropped, and the others continue
+                await self.require_named_tables(db)
+
+    async def _list_problems(self, db: Mysql, server: MysqlServer) -> list[str]:
+        """Only an attempt shows whether the user may read the log."""
+        problems = await server.list_missing_settings(db, self._database)
+        if server.variables["log_bin"] == "ON" and not any("GRANT" in problem for problem in problems):
+            file, at, *_ = await server.read_log_status(db)
+            log = cast("Mysql", await connect_database(self.context, pooled=False))
+            stream = await BinlogStream.open(log, file=file, offset=at, timeout=self.options.timeout)
+            try:
+                while not (await stream.read_events(1))[0]:
+                    pass
+            except Permanent as error:
+                if error.code not in ("permission", "credentials"):
+                    raise
+                problems.append(await mysql_server.explain_grant(db, "REPLICATION SLAVE", "*.*"))
+            finally:
+                await stream.close()
+        return problems
+
+    async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
+        """Raise Permanent with each setting and privilege that is missing."""
+        async with self.borrow_connection() as db:
+            server, keys, warnings = await MysqlServer.read(db), {}, []
+            problems = await self._list_problems(db, server)
+            for name in await self.list_table_names(db):
+                if (table := await read_definition(db, (self._database, name))) is not None:
+                    keys[name] = [*table.described.primary_key] if table.described else []
+                    if not changes.get_rules(name).skip:
+                        problems += [f"table {name}: {table.problem}"] * bool(table.problem)
+                        warnings += [f"table {name}: {table.warning}"] * bool(table.warning)
+            self._require_nothing(db, problems)
+            await self.require_named_tables(db)
+            return ChangePreview(keys=keys, warnings=[*await server.list_risks(db), *warnings])
+
+    def _require_nothing(self, db: Mysql, problems: Sequence[str]) -> None:
+        if problems:
+            raise Permanent(f"{db.label}: " + ". Also, ".join(problems), code="server")
+
+    # ---- the log
+
+    def upgrade_position(self, stored: Any, context: CollectContext) -> Any:
+        """Version 1.0.0 has followed one table. `copying`: its first load had not ended."""
+        if "file" not in stored:
+            return stored
+        rules, table = context.changes.get_rules(self.only_table), self.only_table
+        state = TableState(live=True, digest=rules.digest, refreshed=rules.refreshed)
+        return {
+            "log": {"file": stored["file"], "at": stored["at"]},
+            "tables": {table: msgspec.to_builtins(state)} if table and not stored.get("copying") else {},
+            "delivered": {table: stored["rows"]} if stored.get("rows") else {},
+        }
+
+    async def measure_retention(self) -> float | None:
+        units = {"binlog_expire_logs_seconds": 1, "expire_logs_days": 86_400}
+        async with self.borrow_connection() as db:
+            values = dict(map(tuple, await db.fetch_rows(f"SHOW VARIABLES WHERE Variable_name IN {tuple(units)}")))
+        return next(filter(None, (float(values.get(name, 0)) * unit for name, unit in units.items())), None)
+
+    async def acknowledge(self, position: Any) -> None:
+        """The server keeps its log for a time, whoever reads it."""
+
+    async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
+        async with self.borrow_connection() as db:
+            server = await MysqlServer.read(db)
+            self._server, self._label, self._mirrors = server, db.label, context.changes.mirrors
+            self._require_nothing(db, await server.list_missing_settings(db, self._database))
+            if position is None:
+                await self.require_named_tables(db)
+                position = ChangePosition(log=await server.find_start(db), warnings=await server.list_risks(db))
+            start = position.log = msgspec.convert(position.log, BinlogPosition)
+            self._catalog = LogCatalog(server, self._database, position, pauses=self.options.idle_timeout == "never")
+            if position.origin.get("server", server.identity) != server.identity or start.seeks:
+                if not await server.has_executed(db, start.gtids):
+                    raise self._explain_loss("it is another server, and GTIDs do not show that it has the same history")
+                if position.origin["server"] != server.identity:
+                    self._catalog.forget_offsets()
+                start = position.log = BinlogPosition("", 0, gtids=start.gtids, seeks=True)
+            position.origin["server"], self._position = server.identity, position
+        self._reader = TransactionReader(start, self._wants_rows, self._explain_loss)
+        await self._open_stream(context.changes.owner.strip())
+        if not (start.created or start.seeks):
+            position.log = self._reader.position
+            if position.log.offset.number == 1 and self.context.clock() - position.log.created < 2:
+                await asyncio.sleep(1)  # after RESET MASTER, the first file must have another time than this one
+        return position
+
+    async def _open_stream(self, owner: str) -> None:
+        """Read up to the header of the file, so that a lost position is noticed before anything else happens."""
+        first = self._reader.position
+        self._stream = await BinlogStream.open(
+            cast("Mysql", await connect_database(self.context, pooled=False)),
+            file=first.file,
+            offset=first.at,
+            gtids=first.gtids if first.seeks else None,
+            timeout=self.options.timeout,
+            server_id=_derive_server_id(owner),
+        )
+        while self._reader.position is first:
+            if self._steps:
+                deque(self._steps.popleft(), maxlen=0)
+            else:
+                await self._receive_events(1)
+
+    def _explain_loss(self, reason: str) -> Permanent:
+        remedy = f"to load all tables again, run `{self.context.refresh_command}`"
+        return Permanent(f"{self._label}: {reason}, so changes may be lost; {remedy}", code="source-changed")
+
+    async def _receive_events(self, timeout: float) -> int:
+        assert self._stream is not None
+        try:
+            received, size = await self._stream.read_events(timeout)
+        except Permanent as error:
+            if error.code != "source-changed":
+                raise
+            detail = str(error.__cause__.args[-1] if error.__cause__ else error)
+            if "same server_uuid/server_id" in detail:
+                raise Retryable(f"{self._label}: another attempt has taken over the log", code="conflict") from error
+            reason = f"the server no longer has the changes since the last run ({detail.partition(';')[0]})"
+            raise self._explain_loss(reason) from error
+        self._steps.extend(map(self._reader.read_event, received))
+        return size
+
+    async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
+        events: list[Event] = []
+        unknown: dict[str, list[Record]] = {}
+        size, steps = 0 if self._steps else await self._receive_events(timeout), self._steps
+        while steps and len(events) < EVENTS_PER_READ:
+            if (step := next(steps[0], None)) is None:
+                steps.popleft()
+            elif type(step) is Commit:
+                events.append(step)
+            elif type(step) is Rows:
+                events += await self._read_rows(step, unknown)
+            elif type(step) is Executed:
+                events += await self._read_statement(step)
+            elif type(step) is Gap:
+                events += self._request_loads(step.tables, step.reason)
+        for table, records in unknown.items():
+            events += await self._fill_records(table, records) if records else ()
+        return events, size
+
+    def _wants_rows(self, event: Rows) -> bool:
+        key = self._catalog.fold_name((event.table.database, event.table.table))
+        return key in self._catalog.followed or key in self._catalog.children
+
+    async def _read_rows(self, event: Rows, unknown: dict[str, list[Record]]) -> Sequence[Event]:
+        catalog, events = self._catalog, list[Event]()
+        key = catalog.fold_name((event.table.database, event.table.table))
+        name, definition, rows = catalog.followed.get(key), catalog.definitions.get(key), None
+        if name is not None and definition is None:
+            events = [Reload(name, "it was dropped or renamed")]
+        elif name is not None and catalog.skips_event(name, self._reader.position.offset):
+            definition, events = None, [CatalogChange()] * (name in catalog.notes.reloads)
+        try:
+            if definition is not None and definition.described is not None:
+                decoder, rows = await self._decode_rows(event, key, definition)
+                if name is not None:
+                    lacking, count = unknown.setdefault(name, []), len(unknown[name])
+                    events += (
+                        changes := decoder.build_changes(rows, _format_time(self._reader.time or event.time), lacking)
+                    )
+                    self._note_partial_rows(name, changes, lacking, has_new=len(lacking) > count)
+        except TableMismatch as error:
+            async with self.borrow_connection() as db:
+                await catalog.refresh_table(db, key)
+                if (known := catalog.definitions.get(key)) and known.layout:  # it may find more members of an ENUM now
+                    catalog.definitions[key] = known._replace(layout=await read_layout(db, *key))
+                if name is not None:
+                    await catalog.discard_events(db, name, str(error))
+            events.append(CatalogChange())
+        if key in catalog.children and event.checks_foreign_keys and event.kind != "insert":
+            events += [CatalogChange()] * catalog.note_cascades(key, functools.partial(_may_cascade, event, rows))
+        return events
+
+    def _note_partial_rows(
+        self, table: str, changes: Sequence[Change], unknown: list[Record], *, has_new: bool
+    ) -> None:
+        """A row may have had another key by the time its insert was completed. So each new key is read as well."""
+        partial = self._catalog.notes.partial
+        partial += [table] if has_new and table not in partial else []
+        if table in partial:
+            unknown += [record for *_, record in changes if isinstance(record, dict) and PREVIOUS_KEY in record]
+
+    async def _decode_rows(
+        self, event: Rows, key: TableName, definition: TableDefinition
+    ) -> tuple[ChangeDecoder, Sequence[RowPair]]:
+        if event.table not in self._decoders or self._decoders[event.table][0] is not definition:
+            described = await self._describe_values(key, definition)
+            decoder = ChangeDecoder(event.table, definition, described, self.build_schema(described))
+            self._decoders[event.table] = definition, decoder
+        decoder = self._decoders[event.table][1]
+        rows = decoder.rows.decode_rows(event)
+        if (
+            not self.context.legacy
+            and (name := self._catalog.followed.get(key))
+            and (wide := decoder.find_outliers(rows))
+        ):
+            self._set_wide_columns(name, [*self._catalog.notes.wide.get(name, ()), *wide])
+            if self._mirrors or self._position.tables.get(name, TableState()).load:
+                raise TableMismatch(f"its column {wide[0]} needs a wider type")
+            return await self._decode_rows(event, key, definition)
+        return decoder, rows
+
+    def _set_wide_columns(self, table: str, names: list[str]) -> None:
+        if names != self._catalog.notes.wide.get(table, []):
+            self._catalog.notes.wide[table] = names
+            self._decoders.clear()
+
+    async def _describe_values(self, key: TableName, definition: TableDefinition) -> Relation:
+        """Describe a table with the types that its last load has had."""
+        assert definition.described is not None
+        name = self._catalog.followed.get(key, key[1])
+        described, wide = replace(definition.described, name=name), self._catalog.notes.wide.get(name, ())
+        if self.context.legacy:
+            return described
+        fields = tuple(at.fallback[1] for at in described.columns.values() if at.fallback and at.name in wide)
+        async with self.borrow_connection() as db:
+            return described.read_exactly(db, Schema(fields), self.context.count_changed_values, typed=False)
+
+    async def _fill_records(self, table: str, records: Sequence[Record]) -> Sequence[Event]:
+        """Read the values that the log omits from the table. If a row is gone, a later change says so."""
+        await self.wait_until_visible()
+        try:
+            rows = await self.fetch_rows(table, records)
+        except (Permanent, KeyError):  # it was dropped or changed since
+            return self._request_loads({(self._database, table)}, "values that the log omits could not be read")
+        definition = self._catalog.definitions.get(self._catalog.fold_name((self._database, table)))
+        generated = definition.generated if definition else set()
+        for record, row in zip(records, rows, strict=True):
+            if row is not None:
+                record.pop(PREVIOUS_KEY, None)
+                omitted = record.pop(UNCHANGED, ())
+                record.update(
+                    {name: row.get(name) for name in omitted if record[CHANGE] == "insert" or name in generated}
+                )
+                if rest := [name for name in omitted if name not in record]:
+                    record[UNCHANGED] = rest
+        return ()
+
+    async def _read_statement(self, step: Executed) -> Sequence[Event]:
+        (statement, query), catalog, at = step, self._catalog, self._reader.position.offset
+        if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
+            key = catalog.fold_name(statement.tables[0])
+            name = catalog.followed.get(key)
+            return [CatalogChange()] if name is None or catalog.skips_event(name, at) else [Truncate(name)]
+        async with self.borrow_connection() as db:
+            if statement.kind != "unknown":
+                await catalog.apply_ddl(db, statement, at)
+                return [CatalogChange()]
+            is_ours = self._server.fold_name(query.database) == self._server.fold_name(self._database)
+            databases = {self._database, *(database for database, _ in catalog.children)}
+            if is_ours or await mysql_server.may_reach(db, query, databases):
+                # Triggers, functions and views can pass it on to any table, and the user may not see these.
+                reason = f"a session has logged {statement.summary} as a statement; set its binlog_format to ROW"
+                return self._request_loads(None, reason)
+        return ()
+
+    def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:
+        catalog, events = self._catalog, list[Event]()
+        for key in catalog.followed if tables is None else {*map(catalog.fold_name, tables)}:
+            name = catalog.followed.get(key)
+            if name is not None and key not in catalog.definitions:
+                events.append(Reload(name, reason))
+            elif name is not None and not catalog.skips_event(name, self._reader.position.offset):
+                catalog.request_load(name, reason)
+            if key in catalog.children and tables is not None:
+                catalog.note_cascades(key, lambda _: True)
+        return [*events, CatalogChange()]
+
+    async def find_log_end(self) -> LogOffset:
+        reached = self._reader.position.offset
+        async with self.borrow_connection() as db:
+            if (end := await self._server.find_log_end(db)) < reached:
+                raise self._explain_loss("its binary log has begun anew, as after RESET MASTER or a restore")
+            if end.number > self._position.log.offset.number and end.number not in self._file_sizes:
+                self._file_sizes = await self._server.measure_files(db)
+        return end
+
+    def has_reached(self, position: BinlogPosition, end: LogOffset) -> bool:
+        return position.offset >= end
+
+    def measure_distance(self, position: BinlogPosition, end: LogOffset) -> int:
+        start = min(position.offset, end)
+        between = sum(size for number, size in self._file_sizes.items() if start.number <= number < end.number)
+        return max(0, between + end.at - start.at)
+
+    async def wait_until_visible(self) -> None:
+        async with self.borrow_connection() as db:
+            await self._server.wait_until_visible(db)
+
+    # ---- the tables
+
+    async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
+        async with self.borrow_connection() as db:
+            names = [*filter(selects, await self.list_table_names(db))]
+            tables = await self._catalog.list_tables(db, names, known, self._position.log.offset)
+        others = [text for text in self._position.warnings if not text.startswith("table ")]
+        self._position.warnings = others + [f"table {name}: {at.warning}" for name, at in tables.items() if at.warning]
+        return tables
+
+    async def prepare_load(self, table: str) -> list[Any]:
+        await self.wait_until_visible()
+        return await super().prepare_load(table)
+
+    async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
+        page = await super().read_page(table, part, context)
+        if self._stream is not None and (described := self._relations.get(table)) is not None:
+            columns = described.columns.values()
+            self._set_wide_columns(table, [at.name for at in columns if at.fallback and at.field == at.fallback[1]])
+        return page
+
+    async def read_schema(self, table: str) -> Schema:
+        await super().read_schema(table)  # it checks the names of the columns
+        key = self._catalog.fold_name((self._database, table))
+        return self.build_schema(await self._describe_values(key, self._catalog.definitions[key]))
+
+    async def begin_snapshot(self, db: Mysql, table: str) -> None:
+        """MySQL does not tell the position of a snapshot. It lies between the ends of the log before and after."""
+        if self._stream is None:  # a preview
+            return
+        for _ in range(SNAPSHOT_ATTEMPTS):
+            await db.execute("COMMIT")
+            before = await self._server.find_log_end(db)
+            await self._server.wait_until_visible(db)
+            await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            await db.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")
+            if self._server.is_mariadb:
+                before = await mysql_server.read_snapshot_offset(db)
+            if (after := before if self._server.is_mariadb else await self._server.find_log_end(db)) == before:
+                break
+        self._catalog.notes.skips[table] = before, after
+
+
+def _derive_server_id(owner: str) -> int:
+    """The server ends an earlier connection with the same id, such as that of a frozen node.
+
+    The owner of a copy without a node has no time of creation, and may not be unique. It gets a random id.
+    """
+    return zlib.crc32(owner.encode()) | 1 << 31 if " " in owner else 0
+
+
+@functools.lru_cache(maxsize=4)
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat().replace("+00:00", "Z")
+
+
+def _may_cascade(event: Rows, rows: Sequence[RowPair] | None, cascade: Cascade) -> bool:
+    """`rows`: those of the event; None if they are unknown."""
+    if event.kind == "delete" or rows is None:
+        return cascade.on_delete if event.kind == "delete" else cascade.on_update
+    names = {name.lower() for name in cascade.columns}
+    return any(
+        cascade.on_delete
+        if after is None
+        else cascade.on_update and any(name.lower() in names and after[name] != before.get(name) for name in after)
+        for before, after in rows
+        if before is not None
+    )

@@ -1,0 +1,1045 @@
+"""MySQL and MariaDB, through the driver asyncmy.
+
+Values are sent as literals that the driver escapes. Never give it a dict of values: it does not escape the keys
+(CVE-2025-65896).
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are escaped
+
+import array
+import asyncio
+import base64
+import contextlib
+import hashlib
+import json
+import logging
+import re
+import ssl
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Any, Self
+
+import msgspec
+
+from collect_node.plugin import CollectError, Permanent, Retryable, ordering
+from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers, parse_exact_number, to_json
+from collect_node.plugin.types import INTEGER_RANGES, Field, Type
+from plugins.mysql import types as mysql_types
+from plugins.snapshots import SnapshotLost
+from plugins.sql.coercion import ValueCheck, build_fraction_check
+from plugins.sql.database import (
+    PLACEHOLDER,
+    TIME_KINDS,
+    ChangeCounter,
+    Column,
+    FetchRows,
+    Row,
+    RowPage,
+    SortKey,
+    SqlCondition,
+    TableChange,
+    TableIndex,
+    TableName,
+    TableSchema,
+    WriteRules,
+    build_lock_wait_error,
+)
+from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.url import (
+    ConnectionSettings,
+    Dialect,
+    build_unreachable_error,
+    create_tls_context,
+    strip_query_wrapper,
+)
+from plugins.sql.values import (
+    describe_decimal,
+    format_datetime,
+    serialize_values,
+    shorten_float32,
+    to_base64,
+    trim_fraction,
+)
+from plugins.tunnel import TunnelLoop
+
+BINARY_CHARSET = 63
+"""The character set of columns that hold bytes."""
+FETCH_ROWS = 500
+"""Rows between two checks of how large a page has become."""
+FIXED_BINARY = "BINARY"
+"""`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
+UTF8_CHAR_BYTES = 4
+"""The bytes that the server counts per character."""
+NO_TABLE, LOCK_TIMEOUT, CONCURRENT_DDL = 1146, 1205, 1684
+CANNOT_CONNECT = 2003
+SERVER_ERRORS = (range(2000), range(3000, 5000))
+"""Other error numbers come from the driver or from a proxy: the connection broke."""
+DATE_LENGTH = 10
+"""Characters of a date without a time."""
+MAX_INSERT_ROWS = 5000
+"""The most rows of one INSERT."""
+PACKET_HEADER = 16
+"""Bytes of max_allowed_packet that are left for the protocol."""
+OVERFLOW_MARKER = 7_140_921
+"""An arbitrary number by which the overflow of `Mysql.build_upsert_clause` is recognised in the server's message."""
+MAX_INT64 = INTEGER_RANGES["int64"][1]
+MAX_SCALE = 30
+"""The most digits after the point that a column can declare."""
+MAX_KEY_LENGTH = 3072
+"""The most characters in a value of a key. No index holds more, and `_READ_SETTINGS` lets the server sort that many."""
+_READ_SETTINGS = """
+SET max_sort_length = 16384, sort_buffer_size = CAST(greatest(@@sort_buffer_size, 2097152) AS UNSIGNED),
+sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
+                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',ALLOW_INVALID_DATES')"""
+"""Settings of a session that reads. By default the server sorts by the first 1024 bytes of a value only, and refuses to
+compare a column with a zero date that the column holds.
+"""
+
+logging.getLogger("asyncmy").setLevel(logging.ERROR)  # it logs each warning of the server
+
+_without_tls: set[tuple[object, ...]] = set()
+"""Servers that cannot encrypt, as far as this process knows. Asking costs a connection."""
+
+
+class FieldType:
+    """The codes of column types in MySQL's client protocol."""
+
+    DECIMAL, TINY, SHORT, LONG, FLOAT, DOUBLE = range(6)
+    TIMESTAMP, LONGLONG, INT24, DATE, TIME, DATETIME, YEAR = range(7, 14)
+    BIT, JSON, NEWDECIMAL = 16, 245, 246
+    TINY_BLOB, MEDIUM_BLOB, LONG_BLOB, BLOB, VAR_STRING, STRING, GEOMETRY = range(249, 256)
+
+
+class FieldFlag:
+    """The flags of a column in MySQL's client protocol."""
+
+    NOT_NULL, UNSIGNED, ENUM, SET = 1, 32, 256, 2048
+
+
+_INTEGER_TYPES = {int, bool, type(None)}
+_AS_TEXT = {
+    FieldType.DECIMAL,
+    FieldType.NEWDECIMAL,
+    FieldType.DATETIME,
+    FieldType.TIMESTAMP,
+    FieldType.DATE,
+    FieldType.TIME,
+}
+"""The driver's own objects for these would lose zero dates, and take longer."""
+_BITS = {FieldType.TINY: 8, FieldType.SHORT: 16, FieldType.INT24: 24, FieldType.LONG: 32, FieldType.LONGLONG: 64}
+_LARGE_TYPES = {
+    FieldType.TINY_BLOB,
+    FieldType.MEDIUM_BLOB,
+    FieldType.LONG_BLOB,
+    FieldType.BLOB,
+    FieldType.JSON,
+    FieldType.GEOMETRY,
+}
+_TYPE_NAMES = {
+    **dict(zip(_BITS, ("tinyint", "smallint", "mediumint", "int", "bigint"), strict=True)),
+    FieldType.FLOAT: "float",
+    FieldType.DOUBLE: "double",
+    FieldType.YEAR: "year",
+    FieldType.DATE: "date",
+    FieldType.JSON: "json",
+    FieldType.GEOMETRY: "geometry",
+}
+_TIMED_NAMES = {FieldType.TIME: "time", FieldType.DATETIME: "datetime", FieldType.TIMESTAMP: "timestamp"}
+_KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
+    **dict.fromkeys((*_BITS, FieldType.YEAR), ("integer", None)),
+    FieldType.FLOAT: ("number", shorten_float32),
+    FieldType.DOUBLE: ("number", None),
+    FieldType.TIMESTAMP: ("timestamp", lambda text: f"{format_datetime(text)}Z"),
+    FieldType.DATETIME: ("datetime", format_datetime),
+    FieldType.DATE: ("date", None),
+    FieldType.TIME: ("time", trim_fraction),
+    FieldType.BIT: ("integer", int.from_bytes),
+    FieldType.JSON: ("json", from_json),
+}
+
+_PRIVILEGE_REMEDY = "ask for the privilege, or use another user"
+_LOG_PURGED_REMEDY = (
+    "the server no longer has the changes since the last run; delete the task and submit it again, and let the server "
+    "keep its binary log for longer than the task may pause"
+)
+_TIMEOUT_REMEDY = "raise timeout, or create an index on the columns of key and range"
+_BAD_VALUE = (1118, 1264, 1265, 1292, 1300, 1365, 1366, 1367, 1406, 1416, 1690, 3140, 3157, 3643, 3751, 3988, 4078)
+"""Errors for a value that is malformed, too long or out of range."""
+_BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
+"""Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
+_ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
+    **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
+    1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
+    1044: (Permanent, "permission", f"{_PRIVILEGE_REMEDY}; a source needs `GRANT SELECT ON database.* TO user`"),
+    1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
+    1046: (Permanent, "options", "name the database in the URL, as in mysql://user@host/database"),
+    1049: (Permanent, "source-missing", "check the database in the URL"),
+    1142: (Permanent, "permission", _PRIVILEGE_REMEDY),
+    NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
+    **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),
+    **dict.fromkeys(_BAD_ROW, (Permanent, "refused", "")),
+    **dict.fromkeys((1053, 1158, 1159, 1160, 1161, 1317, 1927), (Retryable, "unreachable", "")),  # ended by the server
+    **dict.fromkeys((3032, 3168, 3169, 4031), (Retryable, "unreachable", "")),  # offline, killed, or idle for too long
+    **dict.fromkeys((3058, 3098, 3100, 3101, 3572, 4060), (Retryable, "conflict", "")),  # locks and group replication
+    1213: (Retryable, "conflict", "two transactions waited for each other"),
+    1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
+    1236: (Permanent, "source-changed", _LOG_PURGED_REMEDY),
+    1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
+    1792: (Permanent, "query", "a source may only read"),
+    1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
+    3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
+    3159: (Permanent, "credentials", 'the server wants encrypted connections: set tls = "on"'),
+}
+
+
+_TYPES = {"integer": "BIGINT", "text": "LONGTEXT", "timestamp": "DATETIME(6)"}
+_MARIADB_TYPES = ("uuid", "inet4", "inet6", "year(2)")
+_STRICT_MODE = """
+sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
+                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES')"""
+"""Refuses values that do not fit, and stores zero dates and empty text as they are."""
+
+
+_SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
+"""A zero date, or a time that is negative or longer than a day."""
+_COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
+_GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
+_ALL_TRIGGERS = f"""
+SELECT action_statement FROM information_schema.triggers
+WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE()) AND event_object_table = {PLACEHOLDER}"""
+_TRIGGERS = f"{_ALL_TRIGGERS} AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"
+_IS_ORDINARY = f"""
+SELECT 1 FROM information_schema.tables
+WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} AND engine = 'InnoDB'
+  AND table_type = 'BASE TABLE'"""
+"""A staging table needs transactions. It is also altered, which MariaDB refuses for a system-versioned table."""
+_FOREIGN_KEYS = f"""
+SELECT constraint_name, nullif({{other}}table_schema, {{own}}table_schema), {{other}}table_name, column_name,
+       referenced_column_name
+FROM information_schema.key_column_usage
+WHERE referenced_table_name IS NOT NULL
+  AND {{own}}table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND {{own}}table_name = {PLACEHOLDER}"""
+
+
+_TABLES = f"SELECT {{columns}} FROM information_schema.tables WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE())"
+_NAMED = f" AND table_name = {PLACEHOLDER}"
+SNAPSHOT_ENGINES = ("innodb", "rocksdb")
+TABLE_CHANGED = 1412
+QUERY_KILLED = (1028, 1317)
+
+
+class Mysql(ServerDatabase):
+    """A connection to MySQL or MariaDB."""
+
+    name = "MySQL"
+    exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
+    max_name_bytes = 64
+    for_share = " LOCK IN SHARE MODE"
+    table_options = " CHARACTER SET utf8mb4"
+    null_test = "<=> NULL"  # IS NULL is also true of a zero date
+    row_comparisons = False
+    transactional_ddl = False
+
+    def __init__(self, settings: ConnectionSettings) -> None:
+        from asyncmy.errors import MySQLError
+
+        super().__init__(settings, (MySQLError,))
+        self.connection: Any = None
+        """The driver's connection, for reading the binary log."""
+        self._transport: Any = None
+        self._mariadb = self._is_mysql_5 = False
+        self._max_packet = 0
+        self._read_connection: Any = None
+        """The driver's connection that has the settings `_READ_SETTINGS`."""
+        self._has_snapshot = False
+        self._created: dict[TableName, Sequence[Row]] = {}
+        """When each table that the snapshot has read was created. It reveals a table that was swapped by RENAME."""
+
+    async def connect(self) -> Self:
+        from asyncmy.converters import conversions
+
+        url, timeout = self._settings.url, self._settings.timeout
+        arguments = {
+            "host": self._settings.address or url.host,
+            "port": url.port,
+            "unix_socket": url.socket or None,
+            "user": url.user,
+            "password": self._settings.password.encode(),  # the driver would encode text as Latin-1
+            "db": url.database or None,
+            "conv": {key: value for key, value in conversions.items() if key not in _AS_TEXT},
+            "autocommit": True,
+            "binary_prefix": True,
+            "connect_timeout": self._connect_timeout,
+        }
+        async with self.guard_call(self._connect_timeout):
+            self.connection = await _open_connection(arguments, self._settings)
+        self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
+        detect_dead_peer(self._transport)
+        self._mariadb = "MariaDB" in self.connection.server_version
+        self._is_mysql_5 = self.connection.server_version.startswith("5.")
+        exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
+        self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
+        limit = f"max_statement_time = {timeout}" if self._mariadb else f"max_execution_time = {timeout * 1000:.0f}"
+        wait = max(1, int(self._lock_wait))
+        waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
+        await self.execute(f"SET time_zone = '+00:00', {_STRICT_MODE}, {limit}, {waits}")
+        await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        [[self._max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
+        return self
+
+    def quote_name(self, *names: str) -> str:
+        return ".".join("`" + name.replace("`", "``") + "`" for name in names)
+
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
+        if column.kind.startswith("decimal"):
+            return PLACEHOLDER, Decimal(str(value))
+        if column.kind == "binary":
+            return PLACEHOLDER, base64.b64decode(value)
+        if column.key_type.startswith(("float", "double")) and isinstance(value, float):
+            return PLACEHOLDER, _round_to_stored_double(value, column.key_type)
+        return PLACEHOLDER, value.removesuffix("Z") if column.kind in TIME_KINDS else value
+
+    def build_sort_key(self, column: Column) -> SortKey:
+        """Use the numbers of ENUM and SET values as positions, because the server sorts by them."""
+        key = super().build_sort_key(column)
+        changes: dict[str, Any] = {"arithmetic": not column.key_type}  # the year 24 would mean 2024
+        if column.key_type in ("enum", "set"):
+            changes |= {"select": f"CAST({column.quoted} AS UNSIGNED)", "decode": None, "bind": _bind_number}
+            changes["members"] = column.members
+        elif column.kind == "number":
+            changes |= {"select": f"({column.quoted} + 0e0)", "decode": None, "bind": _bind_number}
+        elif column.kind == "time":
+            changes["bind"] = lambda text: (f"CAST({PLACEHOLDER} AS TIME(6))", text)
+        elif column.kind == "json":
+            text = f"CAST({column.quoted} AS CHAR)"
+            changes |= {"expression": text, "select": text, "decode": None}
+        if column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > MAX_KEY_LENGTH):
+            changes["max_length"] = MAX_KEY_LENGTH
+        return msgspec.structs.replace(key, **changes)
+
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        own, convert = column.value_type.kind, column.to_json
+        kind = {"integer": own, "number": "float64", "binary": "binary"}.get(column.kind, "text")
+        if column.key_type == "bit":
+            kind, convert = "binary", any if own == "boolean" else convert
+        elif own == "boolean":
+            kind, convert = "int8", lambda number: bool(number) if number in (0, 1) else number
+        elif own == "json":
+            convert = JsonText
+        elif own == "decimal" and convert is None and "zerofill" in column.declaration:
+            convert = _strip_zerofill
+        is_large = column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000)
+        return msgspec.structs.replace(column, to_json=convert, driver_kind=kind, is_large=is_large)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:
+        parts = ", ".join(f"ifnull(sha2(CAST({column.select} AS BINARY), 224), '')" for column in columns)
+        digest = f"sha2(concat_ws(',', {parts}), 224)"
+        return Column(name="", quoted=digest, select=digest, kind="text")
+
+    async def execute(self, statement: str, *values: Any) -> None:
+        async with self.guard_call():
+            await self.connection.cursor().execute(self._interpolate_values(statement, values))
+
+    async def execute_script(self, script: str) -> bool:
+        async with self.guard_call():
+            cursor = self.connection.cursor()
+            await cursor.execute(script.rstrip())
+            while await cursor.nextset():  # the error of a later statement arrives with its result
+                pass
+            await cursor.execute("DO 0")  # the driver does not read the server's status from a result with rows
+        return not self.connection.get_transaction_status()
+
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        rows: list[Row] = []
+
+        def add_rows(fetched: Sequence[Row]) -> int:
+            rows.extend(fetched)
+            return sum(len(row[index] or "") for index in large_columns for row in fetched)
+
+        return RowPage(rows, await self._read_result(statement, values, add_rows, max_bytes))
+
+    async def copy_page(
+        self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
+    ) -> RowPage | None:
+        from plugins.sql.arrow_pages import RowPacker
+
+        if not all(kinds):
+            return None
+        packer = RowPacker(kinds)
+        truncated = await self._read_result(statement, values, packer.add_rows, max_bytes)
+        return RowPage(packer.join_rows(), truncated)
+
+    async def _read_result(
+        self, statement: str, values: Sequence[Any], add_rows: Callable[[Sequence[Row]], int], max_bytes: int
+    ) -> bool:
+        """Pass the rows to `add_rows`, which returns their size. Returns True if `max_bytes` has cut the result off."""
+        from asyncmy.cursors import SSCursor
+
+        size = 0
+        async with self.guard_call():
+            cursor = self.connection.cursor(SSCursor)
+            await cursor.execute(self._interpolate_values(statement, values))
+            while fetched := await cursor.fetchmany(FETCH_ROWS):
+                if (size := size + add_rows(fetched)) > max_bytes:
+                    break
+            else:
+                await cursor.close()
+                return False
+        if not self._has_snapshot:
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            await self.connect()
+        else:
+            await self._discard_result(cursor)
+        return True
+
+    async def _discard_result(self, cursor: Any) -> None:
+        """Stop a statement without losing the transaction."""
+        from asyncmy.errors import MySQLError
+
+        with contextlib.suppress(CollectError):  # then it only takes longer
+            await self._kill_query()
+        async with self.guard_call():
+            try:
+                while await cursor.fetchmany(FETCH_ROWS):
+                    pass
+            except MySQLError as error:
+                if _get_error_number(error) not in QUERY_KILLED:
+                    raise
+                self.connection._result.unbuffered_active = False  # noqa: SLF001 -- the driver would wait for more rows
+            with contextlib.suppress(MySQLError):  # if the statement had ended already, the next one may be hit
+                await self.connection.cursor().execute("DO 0")
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Lift the limit on the time of a statement, which would include the time that the sinks take."""
+        from asyncmy.cursors import SSCursor
+
+        limit, wait = "max_statement_time" if self._mariadb else "max_execution_time", int(self._settings.timeout) + 1
+        [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
+        await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
+        async with self.guard_call():
+            cursor = self.connection.cursor(SSCursor)
+            await cursor.execute(self._interpolate_values(statement, values))
+
+        async def fetch(count: int) -> RowPage:
+            async with self.guard_call():
+                return RowPage(await cursor.fetchmany(count))
+
+        try:
+            yield fetch
+        except BaseException:
+            self._interrupted = True
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            raise
+        await self.execute(f"SET {limit} = {previous}, net_write_timeout = DEFAULT")
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        if read_only and self._read_connection is not self.connection:
+            await self.execute(_READ_SETTINGS)
+            self._read_connection = self.connection
+        # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
+        self._in_transaction = True
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+        await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
+            await self.execute("COMMIT" if commit else "ROLLBACK")
+            self._in_transaction = False
+            await self.execute("SET wait_timeout = DEFAULT")
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:
+        """The tables behind a view or a query are not known, so all tables of the database count."""
+        schema, name = table or (None, "")
+        engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine") + _NAMED, schema, name)
+        if not engines or engines[0][1] is None:
+            engines = await self.fetch_rows(_TABLES.format(columns="table_name, engine"), schema)
+        for other, engine in engines:
+            if engine is not None and engine.lower() not in SNAPSHOT_ENGINES:
+                return f"{other} has the engine {engine}, which has no snapshots; use InnoDB"
+        return ""
+
+    async def explain_hidden_transactions(self) -> str:
+        return "the server does not show which rows open transactions have written"
+
+    async def explain_missing_rollback(self, schema: str | None, name: str) -> str:
+        """A table that does not exist yet gets the default engine."""
+        engine_of_table = _TABLES.format(columns="engine") + _NAMED
+        statement = f"SELECT coalesce(({engine_of_table} LIMIT 1), @@default_storage_engine)"
+        [[engine]] = await self.fetch_rows(statement, schema, name)
+        if engine.lower() in SNAPSHOT_ENGINES:
+            return ""
+        remedy = f"ALTER TABLE {self.quote_table(schema, name)} ENGINE = InnoDB"
+        return f"table {name!r} has the engine {engine}, which has no transactions; run `{remedy}`"
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """The end of a UUID holds the server's hardware address, and a number that it draws when it starts."""
+        [[*server, database, ignores_case]] = await self.fetch_rows(
+            "SELECT @@hostname, @@port, @@datadir, RIGHT(UUID(), 17), DATABASE(), @@lower_case_table_names"
+        )
+        table = self.quote_table(schema or database, name)
+        return (*server, table.lower() if int(ignores_case) else table)
+
+    async def begin_snapshot(self) -> None:
+        await self.execute(_READ_SETTINGS)
+        await self.renew_snapshot()
+        await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        self._in_transaction = self._has_snapshot = True
+        await self.execute("START TRANSACTION READ ONLY, WITH CONSISTENT SNAPSHOT")
+        await self.execute("SAVEPOINT collect_page")
+
+    async def renew_snapshot(self) -> None:
+        await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
+
+    @contextlib.asynccontextmanager
+    async def guard_snapshot_page(self, table: TableName | None) -> AsyncIterator[None]:
+        """Release the metadata locks after each page, as mysqldump does after each table."""
+        changed = SnapshotLost(f"{table[1] if table else 'a table'} was truncated, altered or replaced during the run")
+        try:
+            yield
+            if table is not None:
+                created = await self.fetch_rows(_TABLES.format(columns="create_time") + _NAMED, *table)
+                if self._created.setdefault(table, created) != created:
+                    raise changed
+        except CollectError as error:
+            if _get_error_number(error.__cause__ or error) in (TABLE_CHANGED, NO_TABLE):
+                raise changed from None
+            raise
+        finally:
+            if self._is_open() and not self._interrupted:
+                await self._release_page_locks()
+
+    @property
+    def keeps_snapshot_locks(self) -> bool:
+        return self._mariadb
+
+    async def is_lock_awaited(self, sources: Sequence[str]) -> bool:
+        """A new reader has to queue behind such a session. Unlike the process list, this needs no privilege."""
+        reads = " UNION ALL ".join(f"(SELECT 1 FROM {source} LIMIT 0)" for source in sources)
+        try:
+            async with self.transaction(read_only=True):
+                await self.fetch_rows(f"SET STATEMENT lock_wait_timeout = 0 FOR {reads}")
+        except Retryable as error:
+            return error.code == "busy"
+        return False
+
+    async def _release_page_locks(self) -> None:
+        try:
+            await self.execute("ROLLBACK TO SAVEPOINT collect_page")
+        except Permanent:  # an error has rolled the transaction back
+            self._abort_connection()
+            raise Retryable(f"{self.label}: has ended the transaction", code="unreachable") from None
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:
+        """Only MyISAM has a reliable time of the last change. It is in seconds, so a recent one proves nothing."""
+        if not (self._mariadb or self._is_mysql_5):
+            try:
+                await self.execute("SET information_schema_stats_expiry = 0")
+            except Permanent:  # not every compatible server has it
+                return {}
+        settled = " AND engine = 'MyISAM' AND update_time < now() - INTERVAL 1 SECOND"
+        statement = _TABLES.format(columns="table_name, concat(update_time)") + settled
+        rows = await (self.fetch_rows(statement + _NAMED, schema, name) if name else self.fetch_rows(statement, schema))
+        return dict(map(tuple, rows))
+
+    def _take_connection(self, other: Self) -> None:
+        self.connection, self._transport, other.connection, other._transport = (
+            other.connection,
+            other._transport,
+            None,
+            None,
+        )
+        self._mariadb, self._max_packet, self.types = other._mariadb, other._max_packet, other.types
+        self._read_connection, self._is_mysql_5 = other._read_connection, other._is_mysql_5
+
+    def _is_open(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing() and self.connection.connected
+
+    async def _close_connection(self) -> None:
+        self._abort_connection()
+        if self._interrupted and self.connection is not None:
+            self._interrupted = False
+            with contextlib.suppress(CollectError, TimeoutError):
+                await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._settings.timeout))
+
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        statement = (
+            "SELECT table_name, table_rows FROM information_schema.tables "
+            "WHERE table_type IN ('BASE TABLE', 'SYSTEM VERSIONED') "
+            f"AND table_schema = coalesce({PLACEHOLDER}, DATABASE()) ORDER BY table_name"
+        )
+        rows = await self.fetch_rows(statement, schema)
+        return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:
+        statement = (
+            "SELECT table_name, data_length FROM information_schema.tables "
+            f"WHERE data_length > 0 AND table_schema = coalesce({PLACEHOLDER}, DATABASE())"
+        )
+        return {name: int(size) for name, size in await self.fetch_rows(statement, schema)}
+
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        values = ", ".join(f"COALESCE(CRC32({column}), -1)" for column in columns)
+        row = f"CRC32(CONCAT_WS(',', {values}))"
+        [[count, total]] = await self.fetch_rows(f"SELECT COUNT(*), SUM({row}) FROM {table}")
+        return f"{count} {total}"
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        source = self.quote_table(schema, name)
+        try:
+            columns = {column.name: column for column in await self.describe_columns(source)}
+        except Permanent as error:
+            if _get_error_number(error.__cause__) == NO_TABLE:
+                return None
+            raise
+        for column, declared, collation, _, _, default, *_ in await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"):
+            if column in columns:
+                members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
+                declaration = f"{declared} COLLATE {collation}" if collation else declared
+                columns[column] = _declare_column(columns[column], declaration, members=members)
+                if not columns[column].nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
+                    # other systems store a zero date as null
+                    nullable = msgspec.structs.replace(columns[column].field, nullable=True)
+                    fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
+                    columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
+        for column in columns.keys() & await self._list_json_columns(schema, name):
+            columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
+        indexes, prefix_indexes = _parse_indexes(await self.fetch_rows(f"SHOW INDEX FROM {source}"))
+        primary = indexes.pop("PRIMARY", None)
+        return TableSchema(
+            columns=columns,
+            key=primary.columns if primary else (),
+            indexes=[*filter(None, [primary]), *indexes.values()],
+            prefix_indexes=[*prefix_indexes.values()],
+        )
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        try:
+            [[_, definition, *_]] = await self.fetch_rows(f"SHOW CREATE TABLE {self.quote_table(schema, name)}")
+        except Permanent as error:
+            if error.code not in ("source-missing", "permission"):
+                raise
+            return None
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
+        async with self.guard_call():
+            prepared = await self.connection.prepare(f"SELECT * FROM {source} LIMIT 0")
+            result = await prepared.execute(())
+            await prepared.close()
+        return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
+
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
+        column = mysql_types.choose_column(field)
+        if any(part.name == field.name for part in key) and column.native:
+            sized = sum(mysql_types.choose_column(part).type.kind in ("text", "binary", "json", "null") for part in key)
+            max_bytes = (mysql_types.MAX_KEY_BYTES - mysql_types.MAX_FIXED_KEY_BYTES * (len(key) - sized)) // (
+                sized or 1
+            )
+            return mysql_types.fit_into_key(column, max_bytes, self._get_exact_collation())
+        if compact and column.native and column.native[1].startswith(("varchar", "char", "varbinary")):
+            return mysql_types.choose_column(Field(field.name, Type(column.type.kind), field.nullable))
+        return column
+
+    def _get_exact_collation(self) -> str:
+        """Return a collation under which case, accents and trailing spaces count. MySQL 5 has none for the spaces."""
+        if self._mariadb:
+            return "utf8mb4_nopad_bin"
+        return "utf8mb4_bin" if self._is_mysql_5 else "utf8mb4_0900_bin"
+
+    def restrict_declaration(self, declaration: str) -> str | None:
+        return re.sub(r" COLLATE \w+$", "", declaration)
+
+    async def resolve_declaration(self, declaration: str) -> str | None:
+        plain, _, collation = declaration.rpartition(" COLLATE ")
+        if plain and not await self.fetch_rows(_COLLATION_EXISTS, collation):
+            return plain
+        return None if declaration in _MARIADB_TYPES and not self._mariadb else declaration
+
+    def format_column(self, column: Field) -> str:
+        """Say NULL. Some servers otherwise make a timestamp NOT NULL, and store the present time for null."""
+        return super().format_column(column) + (" NULL" if column.nullable else "")
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        actions = [f"MODIFY {self.format_column(column)}" for column in change.columns]
+        if change.key is not None:
+            actions = ["DROP PRIMARY KEY"] * bool(table.key) + actions
+            actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
+        await self.execute(f"ALTER TABLE {self.quote_table(schema, name)} {', '.join(actions)}")
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:
+        """Take a named lock, because ALTER TABLE ends a transaction. That only keeps the connection out of the pool."""
+        name = (
+            "collect_" + hashlib.blake2b(f"{self._settings.url.database} {table}".encode(), digest_size=16).hexdigest()
+        )
+        async with self.transaction():
+            [[locked]] = await self.fetch_rows(f"SELECT GET_LOCK({PLACEHOLDER}, {self._lock_wait})", name)
+            if not locked:
+                raise build_lock_wait_error(f"{self.label}: another shard is changing the table {table}")
+            try:
+                yield
+            finally:
+                if self._is_open() and not self._interrupted:
+                    await self.execute(f"DO RELEASE_LOCK({PLACEHOLDER})", name)
+
+    async def share_definition(self, table: str) -> None:
+        """Take the lock of a writer at once. Asking for it later would deadlock with an ALTER TABLE that waits."""
+        await self.execute(f"SELECT 1 FROM {table} LIMIT 0 FOR UPDATE")
+
+    def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
+        """Make the first assignment fail, with an overflow, unless the row has exactly the same key.
+
+        MySQL updates the row that has the same value in any unique index, and compares text by its collation.
+        """
+        keys = [*map(self.quote_name, key)]
+        same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)
+        guard = f"{keys[0]} = IF(~{OVERFLOW_MARKER} + IF({same}, 0, {OVERFLOW_MARKER} + 1), {keys[0]}, NULL)"
+        names = [self.quote_name(name) for name in columns if name not in key]
+        return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
+
+    def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
+        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
+        return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"
+
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        source = self.quote_table(schema, name)
+        columns = [
+            (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
+            for column, _, null, _, default, extra in await self.fetch_rows(f"SHOW COLUMNS FROM {source}")
+        ]
+        unique = {row[2] for row in await self.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
+        return WriteRules.from_rows(columns, len(unique), await self.fetch_rows(_TRIGGERS, schema, name))
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("referenced_", "") if incoming else ("", "referenced_")
+        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
+
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+        if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
+            await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
+
+    async def has_triggers(self, schema: str | None, name: str) -> bool:
+        return bool(await self.fetch_rows(_ALL_TRIGGERS, schema, name))
+
+    async def delete_where(self, table: str, where: SqlCondition) -> None:
+        """Let no foreign key cascade. The catalogue hides those of tables that the user may not read."""
+        async with self.suspend_foreign_keys():
+            await super().delete_where(table, where)
+
+    @contextlib.asynccontextmanager
+    async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
+        await self.execute("SET foreign_key_checks = 0")
+        try:
+            yield True
+        finally:
+            if not self._interrupted:
+                await self.execute("SET foreign_key_checks = DEFAULT")
+
+    async def insert_rows(
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
+    ) -> None:
+        target, listed = self.quote_table(schema, table), self.quote_columns(columns)
+        for start in range(0, len(next(iter(columns.values()))), MAX_INSERT_ROWS):
+            chunk = [column[start : start + MAX_INSERT_ROWS] for column in columns.values()]
+            await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
+
+    async def _insert_in_packets(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> None:
+        """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
+        count = len(columns[0])
+        upper_bound = 2 * len(to_json([prefix, columns, suffix])) + 16 * count * len(columns)  # escapes and prefixes
+        if upper_bound > self._max_packet and count > 1:
+            await self._insert_in_packets(prefix, [column[: count // 2] for column in columns], suffix)
+            await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
+        elif upper_bound > self._max_packet or not (
+            self._mariadb and await self._try_bulk_insert(prefix, columns, suffix)
+        ):
+            rows = (f"({', '.join(map(self.connection.escape, row))})" for row in zip(*columns, strict=True))
+            statement = f"{prefix} {', '.join(rows)} {suffix}"
+            if (size := len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER) > self._max_packet:
+                raise Permanent(
+                    f"{self.label}: the row needs {size:,} bytes, but max_allowed_packet is {self._max_packet:,}; "
+                    "raise that setting on the server",
+                    code="refused",
+                )
+            await self.execute(statement)
+
+    async def _try_bulk_insert(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> bool:
+        """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not fit it."""
+        filled = [column for column in columns if column.count(None) < len(column)]
+        if not filled:
+            return False
+        placeholders = ", ".join("?" if column.count(None) < len(column) else "NULL" for column in columns)
+        async with self.guard_call():
+            statement = await self.connection.prepare(f"{prefix} ({placeholders}) {suffix}")
+            try:
+                await statement.execute_bulk([*zip(*filled, strict=True)])
+            except ValueError:  # values of different types in one column
+                return False
+            finally:
+                if self.connection.connected:  # after a cancellation, its error would hide that
+                    await statement.close()
+        return True
+
+    def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        classes = set(map(type, values))
+        if column.kind == "binary":
+            return [base64.b64decode(value, validate=True) if isinstance(value, str) else value for value in values]
+        if column.key_type == "bit":
+            return [None if value is None else int(value).to_bytes(8) for value in values]
+        if int in classes and classes <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64:
+            return [None if value is None else str(value) for value in values]  # the driver would make it negative
+        if Decimal in classes:
+            return [format(value, "f") if isinstance(value, Decimal) else value for value in values]
+        values = serialize_values(column, values, classes)
+        if column.kind == "json" and not self._mariadb:
+            _refuse_long_numbers(values)
+        return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
+
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
+        """Bind a value as the server compares it: a BIT as a number, and a float with the precision of its column."""
+        if column.key_type == "bit" and isinstance(value, bytes):
+            return PLACEHOLDER, Decimal(int.from_bytes(value))  # the driver would make a large integer negative
+        is_float = column.kind == "number" and isinstance(value, float)
+        return self.bind_value(column, value) if is_float else (PLACEHOLDER, value)
+
+    def _match_value(self, column: Column, value: Any) -> SqlCondition:
+        """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
+        if value is not None and column.kind in ("text", "json"):
+            stored = f"CAST({PLACEHOLDER} AS JSON)" if column.kind == "json" and not self._mariadb else PLACEHOLDER
+            trims = "rtrim({})" if column.declaration.startswith("char") else "{}"
+            left, right = (self.exact_text.format(trims.format(side)) for side in (column.quoted, stored))
+            return SqlCondition(f"{left} = {right}", (value,))
+        return super()._match_value(column, value)
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:
+        """A boolean of MySQL is a `tinyint(1)`, which also holds other small numbers."""
+        is_flag = column.native == (mysql_types.SYSTEM, "tinyint(1)")
+        return is_flag and field is not None and (field.native == column.native or field.type.kind in INTEGER_RANGES)
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        return build_fraction_check(column) or mysql_types.build_value_check(column.native[1] if column.native else "")
+
+    def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
+        return isinstance(value, str) and _SPECIAL_TIME.fullmatch(value) is not None
+
+    def _describe_column(self, field: Any) -> Column:
+        code, quoted, scale = field.type_code, self.quote_name(field.name), field.scale
+        if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+            signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
+            kind, convert = describe_decimal(field.length - signs, scale)
+        elif code in _KINDS:
+            kind, convert = _KINDS[code]
+        else:
+            kind, convert = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
+        return Column(
+            name=field.name,
+            quoted=quoted,
+            select=f"({quoted} + 0e0)" if code == FieldType.FLOAT else quoted,  # its own text has six digits only
+            kind=kind,
+            is_large=code in _LARGE_TYPES,
+            max_length=_get_max_length(field),
+            type=FIXED_BINARY if code == FieldType.STRING and field.charsetnr == BINARY_CHARSET else "",
+            nullable=not field.flags & FieldFlag.NOT_NULL,
+            key_type=_get_key_type(field),
+            to_json=convert,
+        )
+
+    async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
+        """List the JSON columns of MariaDB, which stores them as text with a check."""
+        if not self._mariadb:
+            return []
+        statement = (
+            "SELECT constraint_name FROM information_schema.check_constraints "
+            f"WHERE constraint_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} "
+            "AND level = 'Column' AND check_clause LIKE 'json_valid(%'"
+        )
+        return [column for (column,) in await self.fetch_rows(statement, schema, table)]
+
+    def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
+        """Return the statement with its values as literals."""
+        first, *rest = statement.split(PLACEHOLDER)
+        literals = map(self.connection.escape, values)
+        return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
+
+    async def _kill_query(self) -> None:
+        """Stop a statement that was interrupted. The server would otherwise work on it to the end."""
+        other = Mysql(self._settings)
+        try:
+            await other.connect()
+            await other.execute(f"KILL QUERY {self.connection.thread_id()}")
+        finally:
+            other._abort_connection()
+
+    def _abort_connection(self) -> None:
+        if self._transport is not None:
+            with contextlib.suppress(AttributeError):  # a TLS transport that was closed
+                self._transport.abort()  # the driver's `close` would wait until its buffer is sent
+            self._transport = None
+            self.connection.close()
+
+    def _translate_error(self, error: BaseException) -> CollectError:
+        number = _get_error_number(error)
+        if number in (0, CANNOT_CONNECT):
+            return build_unreachable_error(self._settings, error.__cause__ or error)
+        if number == LOCK_TIMEOUT:
+            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if number == CONCURRENT_DDL or "modified by concurrent DDL" in str(error):
+            return Retryable(f"{self.label}: another session is changing the definition of a table", code="conflict")
+        if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
+            reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
+            return Permanent(f"{self.label}: {reason}", code="refused")
+        is_from_server = any(number in numbers for numbers in SERVER_ERRORS)
+        default = (Permanent, "query", "") if is_from_server else (Retryable, "unreachable", "")
+        return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, default))
+
+
+async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettings) -> Any:
+    import asyncmy
+
+    async def connect(context: ssl.SSLContext | None) -> Any:
+        connection: Any = asyncmy.Connection(**arguments, ssl=context)  # type: ignore[no-untyped-call]  # Cython
+        if tunnel is not None:
+            connection._loop = TunnelLoop(tunnel)  # noqa: SLF001 -- its option `sock` cannot start TLS as MySQL does
+        await connection.connect()
+        return connection
+
+    tunnel = settings.route.tunnel
+    tls, server = settings.tls, (settings.url.host, settings.url.port, tunnel)
+    if tls != "off" and (tls != "auto" or server not in _without_tls):
+        try:
+            return await connect(create_tls_context(settings))
+        except asyncmy.errors.OperationalError as error:
+            if tls != "auto" or not isinstance(error.__cause__, ssl.SSLError):
+                raise
+            _without_tls.add(server)
+    return await connect(None)
+
+
+def _refuse_long_numbers(documents: Sequence[str | None]) -> None:
+    """Raise ValueError if MySQL would round a number in these JSON texts. MariaDB keeps the text."""
+
+    def check_number(text: str) -> None:
+        is_integer = text.lstrip("-").isdigit()
+        if not -(2**63) <= int(text) < 2**64 if is_integer else isinstance(parse_exact_number(text), Decimal):
+            raise ValueError(f'MySQL would round the number {text[:40]}; name the type "text" in the sink\'s `types`')
+
+    for text in documents:
+        if text and has_long_numbers(text.encode()):
+            json.loads(text, parse_int=check_number, parse_float=check_number)
+
+
+def _format_utc_time(text: str) -> str:
+    """Format a timestamp as the server takes it: in UTC, without an offset."""
+    if text.endswith("Z"):
+        return text[:-1]
+    has_offset = "+" in text or text.rfind("-") > DATE_LENGTH
+    return str(ordering.to_canonical(text))[:-1] if has_offset and ordering.to_sort_key(text) else text
+
+
+def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
+    value_type, native = mysql_types.from_native_type(declaration), (mysql_types.SYSTEM, declaration)
+    if column.kind == "binary":
+        value_type = Type("binary")
+        if column.key_type in ("enum", "set"):  # the catalogue cannot show all members that are bytes
+            native = mysql_types.SYSTEM, "blob"
+    column = msgspec.structs.replace(column, value_type=value_type, native=native, fallback=None, **changes)
+    if declaration == "tinyint(1)":
+        number = msgspec.structs.replace(column.field, type=Type("int8"), native=(mysql_types.SYSTEM, "tinyint"))
+        return msgspec.structs.replace(column, fallback=(f"{column.quoted} NOT IN (0, 1)", number))
+    if value_type.kind == "time":
+        duration = msgspec.structs.replace(column.field, type=Type("duration", unit=value_type.unit))
+        is_outside = f"{column.quoted} < TIME '00:00:00' OR {column.quoted} >= TIME '24:00:00'"
+        return msgspec.structs.replace(column, fallback=(is_outside, duration))
+    return column
+
+
+def _build_declaration(field: Any) -> str:
+    """Return a declaration that holds the values of a column of a result."""
+    code, unsigned, binary = field.type_code, bool(field.flags & FieldFlag.UNSIGNED), field.charsetnr == BINARY_CHARSET
+    if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+        digits = max(field.length - (field.scale > 0) - (not unsigned), field.scale, 1)
+        return f"decimal({min(digits, 65)},{field.scale})"
+    if code in _TIMED_NAMES:
+        return f"{_TIMED_NAMES[code]}({min(field.scale, 6)})"
+    if code == FieldType.BIT:
+        return f"bit({field.length})"
+    if code == FieldType.TINY and field.length == 1 and not unsigned:
+        return "tinyint(1)"
+    if code in _TYPE_NAMES:
+        return _TYPE_NAMES[code] + " unsigned" * (unsigned and code in _BITS)
+    if 0 < (length := _get_max_length(field) or 0) <= 255:  # many longer ones would not fit into a row
+        return f"{'varbinary' if binary else 'varchar'}({length})"
+    return "longblob" if binary else "longtext"
+
+
+def _get_max_length(field: Any) -> int | None:
+    """Return `Column.max_length`. For a fixed-length binary column, that is its length in bytes."""
+    if field.type_code in _BITS:
+        return int(2 ** (_BITS[field.type_code] - (not field.flags & FieldFlag.UNSIGNED)) - 1)
+    if field.type_code in (FieldType.VAR_STRING, FieldType.STRING):
+        return int(field.length) // (1 if field.charsetnr == BINARY_CHARSET else UTF8_CHAR_BYTES)
+    return None
+
+
+def _get_error_number(error: BaseException | None) -> int:
+    """Return the server's error number, or 0 if there is none, as when the server speaks another protocol."""
+    from asyncmy.errors import MySQLError
+
+    number = error.args[0] if isinstance(error, MySQLError) and error.args else 0
+    return number if isinstance(number, int) else 0
+
+
+def _strip_zerofill(text: str) -> str:
+    return format(Decimal(text), "f")
+
+
+def _bind_number(number: float) -> tuple[str, Any]:
+    return PLACEHOLDER, number
+
+
+def _round_to_stored_double(value: float, key_type: str) -> float:
+    """Return the double that a column holds when it shows this value, because that is what the server compares.
+
+    A FLOAT has single precision. A DOUBLE(m, d) rounds its fraction separately, so 1.14 is 1.1400000000000001.
+    """
+    if key_type == "float":
+        return float(array.array("f", [value])[0]) if abs(value) < 3.4028235e38 else value
+    scale = int(key_type.split()[1])
+    whole, fraction = divmod(value, 1)
+    return whole + round(fraction * 10**scale) / 10**scale if round(value, scale) == value else value
+
+
+def _get_key_type(field: Any) -> str:
+    """Name the types that `Mysql.build_sort_key` treats specially."""
+    if field.flags & (FieldFlag.ENUM | FieldFlag.SET):
+        return "enum" if field.flags & FieldFlag.ENUM else "set"
+    if field.type_code == FieldType.DOUBLE and field.scale <= MAX_SCALE:
+        return f"double {field.scale}"
+    return {FieldType.FLOAT: "float", FieldType.YEAR: "year", FieldType.BIT: "bit"}.get(field.type_code, "")
+
+
+def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str, TableIndex]]:
+    """Return the indexes of whole columns, and those with a prefix of a column, by their names.
+
+    `rows`: from SHOW INDEX: table, non-unique, name, place, column, direction, cardinality, prefix, packed, null.
+    """
+    parts_by_index: dict[str, list[Row]] = {}
+    for row in rows:
+        parts_by_index.setdefault(row[2], []).append(row)
+    whole, prefixed = dict[str, TableIndex](), dict[str, TableIndex]()
+    for name, parts in parts_by_index.items():
+        (prefixed if any(part[7] for part in parts) else whole)[name] = TableIndex(
+            tuple(part[4] for part in parts),
+            unique=not parts[0][1],
+            not_null=not any(part[9] == "YES" for part in parts),
+            descending=tuple(part[4] for part in parts if part[5] == "D"),
+        )
+    return whole, prefixed
+
+
+DIALECT = Dialect(
+    schemes=("mysql", "mariadb"), port=3306, create_database=Mysql, choose_column=mysql_types.choose_column
+)

@@ -1,0 +1,88 @@
+"""Turns the rows in the binary log of MySQL or MariaDB into changes."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from collect_node.plugin import Record, Schema
+from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
+from plugins.changes.log import Change
+from plugins.mysql.binlog_events import TableMap
+from plugins.mysql.binlog_rows import ImageDecoder, TableMismatch
+from plugins.mysql.catalog import TableDefinition
+from plugins.sql.database import Column
+from plugins.sql.reading.relation import Relation
+
+RowPair = tuple[Record | None, Record | None]
+"""A row before and after its change."""
+
+
+class ChangeDecoder:
+    """Decodes the changes that have one `TableMap`. Raises TableMismatch where the log does not fit the table.
+
+    `definition`, `described` and `schema` are those that the table has now. The map may lack the last columns, if they
+    were added later.
+    """
+
+    def __init__(self, logged: TableMap, definition: TableDefinition, described: Relation, schema: Schema) -> None:
+        layout, names = definition.layout, [column.name for column in definition.columns]
+        assert layout is not None
+        added = {*names[len(names) - max(0, len(layout.columns) - len(logged.types)) :]}
+        layout = layout._replace(columns=[column for column in layout.columns if column.name not in added])
+        columns = [column for column in described.columns.values() if column.name not in added]
+        self.rows = ImageDecoder(logged, layout, columns)
+        self._names, self._table = [column.name for column in columns], described.name
+        self._schema = Schema(tuple(field for field in schema.fields if field.name not in added), schema.key)
+        self._generated = definition.generated if layout.is_mariadb else set()
+        """MariaDB may omit these columns although they have changed."""
+        self._narrow = [column for column in columns if column.fallback and column.value_type.kind in _OUTLIERS]
+
+    def find_outliers(self, rows: Sequence[RowPair]) -> list[str]:
+        """Name the columns that have a value for which they need their `Column.fallback`."""
+        return [column.name for column in self._narrow if any(_is_outlier(column, after) for _, after in rows)]
+
+    def build_changes(self, rows: Sequence[RowPair], changed_at: str, unknown: list[Record]) -> list[Change]:
+        """Return the changes. A row whose key has changed, or that has none, is deleted and inserted.
+
+        Adds to `unknown` the records that lack values which no earlier change has had.
+        """
+        table, schema, key, width, changes = self._table, self._schema, self._schema.key, len(self._names), []
+        for before, after in rows:
+            if before is not None and len(before) < width and not (key and all(name in before for name in key)):
+                raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
+            kind, row = "insert", after
+            if after is not None and len(after) < width:
+                row = self._complete_row(before, after, unknown)
+            if before is not None:
+                if row is not None and key and all(row[name] == before[name] for name in key):
+                    kind = "update"
+                else:
+                    old = before if len(before) == width else {name: before[name] for name in key}
+                    if row is not None and UNCHANGED in row:
+                        row[PREVIOUS_KEY] = {name: old[name] for name in key}
+                    old[CHANGE], old[CHANGED_AT] = "delete", changed_at
+                    changes.append(Change(table, schema, old))
+            if row is not None:
+                row[CHANGE], row[CHANGED_AT] = kind, changed_at
+                changes.append(Change(table, schema, row))
+        return changes
+
+    def _complete_row(self, before: Record | None, after: Record, unknown: list[Record]) -> Record:
+        known = {**(before or {}), **after}
+        row = {name: known[name] for name in self._names if name in known}
+        if omitted := [name for name in self._names if name not in row]:
+            if not self._schema.key or any(name in omitted for name in self._schema.key):
+                raise TableMismatch(f"the log lacks the value of its column {omitted[0]}; set binlog_row_image = FULL")
+            row[UNCHANGED] = omitted
+            unknown += [row] if before is None or not self._generated.isdisjoint(omitted) else []
+        return row
+
+
+_OUTLIERS: dict[str, Any] = {
+    "boolean": lambda value: not isinstance(value, bool),
+    "time": lambda text: text[0] == "-" or int(text.partition(":")[0]) >= 24,
+}
+
+
+def _is_outlier(column: Column, row: Record | None) -> bool:
+    value = row and row.get(column.name)
+    return bool(value and _OUTLIERS[column.value_type.kind](value))

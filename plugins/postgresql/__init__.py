@@ -1,0 +1,16 @@
+"""PostgreSQL: its dialect for the source and the sink `sql`, and change data capture.
+
+    dialect      implements `plugins.sql.database` with asyncpg
+    types        maps PostgreSQL's types to ours, and back
+    values       decodes values; wire: reads type modifiers
+    pages, copy  read and write rows through COPY
+    snapshot     shares a snapshot between sessions
+
+    changes      the source `postgresql-changes`
+    slot         keeps the replication slot and the publication
+    catalog      notices changes that the log lacks
+    replication  receives the log
+    pgoutput     decodes it
+
+May import `plugins.sql`, `plugins.sql.reading`, `plugins.changes`, and the modules directly below `plugins`.
+"""

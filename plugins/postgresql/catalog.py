@@ -1,0 +1,346 @@
+"""Reads from PostgreSQL's catalogue whether a table can be followed, and whether it has changed behind the log's back.
+
+The log has no DDL. A table's `version` therefore digests everything that can change its rows without a row event: its
+identity, its columns, a rewrite, its partitions, and the enums and composite types in it. Where a change can be undone
+between two looks, such as DETACH and ATTACH, the version includes the transaction that made it.
+
+Publishing a table must never make the application's statements fail. The server refuses UPDATE and DELETE on a
+published table or partition without a replica identity, and from version 18 on if that identity has a generated column.
+A new partition inherits the primary key, but not REPLICA IDENTITY, so a partitioned table needs a primary key.
+"""
+# ruff: noqa: S608 -- values are parameters
+
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from plugins.changes.log import Reload, TableInfo
+from plugins.postgresql.pgoutput import LogColumn
+from plugins.sql.database import PLACEHOLDER, Database
+
+MAX_STATEMENTS = 5
+"""In one remedy. If more partitions need one, the next check names them."""
+
+
+class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
+    """`changed_by`: the transaction that changed its definition last."""
+
+    name: str
+    type: int
+    modifier: int
+    dimensions: int
+    is_generated: bool
+    changed_by: str
+
+
+class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
+    """A table that holds rows: a partition, or the table itself. `identity`, `key`: see `CatalogTable`.
+
+    `attached_by`: the transactions that attached it and its parents. `filled`: the columns that were added with a
+    default, which the existing rows have got.
+    """
+
+    oid: int
+    file: int | None
+    quoted: str
+    identity: str
+    key: list[str]
+    is_logged: bool
+    attached_by: str
+    filled: list[str]
+
+
+class PrimaryKey(msgspec.Struct, frozen=True, array_like=True):
+    """`as_unique`: the unique constraint that can replace it. `is_immediate`: it is valid and not deferrable."""
+
+    quoted: str
+    as_unique: str
+    columns: list[str]
+    is_immediate: bool
+
+
+class CatalogTable(msgspec.Struct, frozen=True):
+    """A table. `quoted`: with its schema. `kind`: as `pg_class.relkind`.
+
+    `key`: the columns of its replica identity, or of its primary key if that identity is "full".
+    `type_parts`: the attributes of its composite types and the labels of its enums, oldest first.
+    `membership`: changes when it is added to the publication again; None if it is not there. `user`: who asks.
+    `partition_key`: the columns by which it and its partitions are partitioned; None stands for an expression.
+    `checks_generated`: the server refuses changes to a published table whose replica identity has a generated column.
+    `publishes_generated`: the publication includes generated columns.
+    """
+
+    name: str
+    quoted: str
+    oid: int
+    kind: str
+    identity: str
+    key: list[str]
+    primary_key: PrimaryKey | None
+    partition_key: list[str | None]
+    checks_generated: bool
+    publishes_generated: bool
+    columns: list[CatalogColumn]
+    dropped_columns: int
+    partitions: list[CatalogPartition]
+    type_parts: list[str]
+    membership: int | None
+    publication_changed_by: str | None
+    is_filtered: bool
+    is_owned: bool
+    is_readable: bool
+    hides_rows: bool
+    user: str
+
+    @property
+    def log_columns(self) -> list[LogColumn]:
+        return [LogColumn(at.name, at.type, at.modifier) for at in self.columns if not at.is_generated]
+
+    def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
+        """Check that the key and the columns of an `earlier` description are unchanged."""
+        is_same = (self.key, self.dropped_columns) == (earlier.key, earlier.dropped_columns)
+        return is_same and self.log_columns[: len(earlier.log_columns)] == earlier.log_columns
+
+    @property
+    def is_safe_to_publish(self) -> bool:
+        """Whether the application can still update and delete rows once it is published, also in a new partition."""
+        if self.kind not in "rp" or (self.kind == "p" and not self._default_identity):
+            return False
+        return all(partition.is_logged and self._accepts_writes(partition) for partition in self.partitions)
+
+    def _accepts_writes(self, partition: CatalogPartition) -> bool:
+        if partition.identity == "full":
+            return self._allows_full_identity
+        return bool(partition.identity) and not (self.checks_generated and self._generated.intersection(partition.key))
+
+    def find_problem(self) -> str:
+        """Say why the table cannot be followed although it may be published, and how to fix that. "": it can."""
+        if self.kind not in "rp":
+            return "it is a view or a foreign table, which has no log; copy it with the source sql"
+        if unlogged := [partition.quoted for partition in self.partitions if not partition.is_logged]:
+            return f"it is not in the log; run `ALTER TABLE {unlogged[0]} SET LOGGED`, or exclude the table"
+        if problem := self._find_identity_problem():
+            return problem
+        if not self.is_readable:
+            return f"the user may not read it; run `GRANT SELECT ON {self.quoted} TO {self.user}`"
+        if self.hides_rows:
+            return f"row-level security hides some rows; run `ALTER ROLE {self.user} BYPASSRLS`, or exclude the table"
+        if self.publishes_generated and self._generated:
+            return "the publication includes generated columns; use one without publish_generated_columns"
+        if self.is_filtered:
+            return "the publication leaves out some of its rows or columns; add the whole table to it"
+        return ""
+
+    @property
+    def _generated(self) -> set[str]:
+        return {column.name for column in self.columns if column.is_generated}
+
+    @property
+    def _allows_full_identity(self) -> bool:
+        return not (self.checks_generated and self._generated)
+
+    @property
+    def _default_identity(self) -> list[str]:
+        """The columns of the primary key, if it can be the replica identity of a published table."""
+        key = self.primary_key
+        return key.columns if key and key.is_immediate and self._generated.isdisjoint(key.columns) else []
+
+    def _list_relations(self) -> list["CatalogTable | CatalogPartition"]:
+        return [self, *(partition for partition in self.partitions if partition.oid != self.oid)]
+
+    def _find_identity_fault(self, relation: "CatalogTable | CatalogPartition") -> str:
+        """Say why the log cannot name the rows of this table or of one of its partitions; "" if it can."""
+        if not relation.identity:
+            return "it has no replica identity" if relation is self else "a partition has no replica identity"
+        if generated := self._generated.intersection(relation.key):
+            return f"its key has the generated column {min(generated)}, which is not in the log"
+        if relation.identity == "full":
+            has_generated = not self._allows_full_identity
+            return "REPLICA IDENTITY FULL includes its generated columns, which are not in the log" * has_generated
+        differs = self.identity == "full" or {*relation.key} != {*self.key}
+        return "a partition has another replica identity than the table" * differs
+
+    def _find_identity_problem(self) -> str:
+        faults = [*filter(None, map(self._find_identity_fault, self._list_relations()))]
+        if self.kind == "p" and not self._default_identity:
+            faults.insert(0, "it has no usable primary key, so a new partition would have no replica identity")
+        if not faults:
+            return ""
+        harm = "" if self.is_safe_to_publish else ", and publishing it would make UPDATE and DELETE on it fail"
+        return f"{faults[0]}{harm}; {self._suggest_identity()}, or exclude the table"
+
+    def _suggest_identity(self) -> str:
+        """Return the remedy for an unusable replica identity, with the statements that change the least."""
+        relations = self._list_relations()
+        may_be_full = self._allows_full_identity and self._generated.isdisjoint(self.key)
+        if self._default_identity:
+            is_full = may_be_full and self.identity == "full"
+        else:
+            is_full = may_be_full and self.kind == "r"
+        if is_full:
+            statements = _format_identities([part for part in relations if part.identity != "full"], "FULL")
+            return f"{'run' if self._default_identity else 'give it a primary key, run'} `{statements}`"
+        if self._default_identity:
+            others = [part for part in relations if (part.identity, part.key) != ("key", self._default_identity)]
+            return f"run `{_format_identities(others, 'DEFAULT')}`"
+        if None in self.partition_key:
+            return "it is partitioned by an expression, so follow each partition with `table`, use the source sql"
+        statements = f"{self._format_new_key()} {_format_identities(relations, 'DEFAULT')}"
+        return f"give it a primary key that is neither deferrable nor generated, for example with `{statements}`"
+
+    def _format_new_key(self) -> str:
+        """Return a statement that adds a primary key. An earlier one becomes a unique constraint."""
+        actions = []
+        if old := self.primary_key:
+            actions += [f"DROP CONSTRAINT {old.quoted}", f"ADD {old.as_unique}"]
+        key = self.key
+        if not key or self._generated.intersection(key):
+            key = ["row_uuid"]
+            actions.append("ADD row_uuid uuid DEFAULT gen_random_uuid()")
+        names = dict.fromkeys([*key, *filter(None, self.partition_key)])
+        quoted = ", ".join('"' + name.replace('"', '""') + '"' for name in names)
+        return f"ALTER TABLE {self.quoted} {', '.join([*actions, f'ADD PRIMARY KEY ({quoted})'])};"
+
+
+def _format_identities(relations: Sequence[CatalogTable | CatalogPartition], identity: str) -> str:
+    return " ".join(f"ALTER TABLE {part.quoted} REPLICA IDENTITY {identity};" for part in relations[:MAX_STATEMENTS])
+
+
+async def read_tables(db: Database, schema: str | None, names: Sequence[str], publication: str) -> list[CatalogTable]:
+    """Describe those of the named tables that exist."""
+    async with db.transaction(read_only=True):
+        await db.execute("SET LOCAL jit = off")  # compiling would take far longer than the query
+        rows = await db.fetch_rows(_TABLES, publication, schema and db.quote_name(schema), names)
+    return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
+
+
+async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_publication: bool) -> TableInfo:
+    """Describe a table for the follower. `known`: its last version, if any.
+
+    An administrator's publication may have omitted changes for a while, so a change of its options causes a load.
+    """
+    generated = ", ".join(column.name for column in table.columns if column.is_generated)
+    parts = table.partitions if table.kind == "p" else []
+    lists: list[list[Any]] = [
+        [table.dropped_columns, *((at.name, at.type, at.modifier, at.is_generated) for at in table.columns)],
+        [(at.oid, at.file, at.attached_by) for at in parts],
+        table.type_parts,
+    ]
+    rewrite = [_hash_value([at.file for at in table.partitions]), _hash_value([at.changed_by for at in table.columns])]
+    version = [
+        _hash_value([table.oid, table.membership, table.key, owns_publication or table.publication_changed_by]),
+        *rewrite,
+        *([len(at), _hash_value(at)] for at in lists),
+        [table.oid, table.key],
+    ]
+    reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
+    warning = generated and f"its copy lacks the generated columns {generated}, which are not in the log"
+    return TableInfo(version, reload, table.find_problem(), warning, keyless=not table.key)
+
+
+def parse_identity(version: list[Any]) -> tuple[int, list[str]]:
+    """Return the id and the key that a table had in this version."""
+    return version[-1][0], version[-1][1]
+
+
+async def _find_reload(
+    db: Database, table: CatalogTable, known: list[Any], version: list[Any], lists: list[list[Any]]
+) -> Reload | None:
+    """Tell whether the table has changed in a way that the log does not show. Appending to a list is harmless."""
+    columns, partitions, types = (
+        _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[3:6], strict=True)
+    )
+    if known[0] != version[0]:
+        return Reload(table.name, "it was replaced, got another key, or was published anew")
+    if not (columns and types):
+        return Reload(table.name, "a column was renamed, dropped or changed" if types else "a type has changed")
+    if known[1] != version[1] and known[2] != version[2]:
+        return Reload(table.name, "it was rewritten by ALTER TABLE", compatible=True)
+    filled = {name for partition in table.partitions for name in partition.filled}
+    if any(column.name in filled for column in table.columns[known[3][0] - 1 :]):
+        return Reload(table.name, "a column was added with a default", compatible=True)
+    added = {oid: file for oid, file, _ in lists[1][known[4][0] :]}
+    was_emptied = any(oid != file for oid, file in added.items())
+    if not partitions or was_emptied or (added and await db.fetch_rows(_FILLED_PARTITIONS, [*added])):
+        return Reload(table.name, "its partitions have changed", compatible=True)
+    return None
+
+
+def _hash_value(value: Any) -> int:
+    return zlib.crc32(msgspec.json.encode(value))
+
+
+_IDENTITY = """CASE WHEN {0}.relreplident = 'f' THEN 'full' WHEN EXISTS (
+  SELECT FROM pg_index WHERE indrelid = {0}.oid AND indisvalid AND indimmediate
+     AND CASE {0}.relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) THEN 'key' ELSE '' END"""
+"""How the log names a row of a table: by its "key", by its "full" old values, or not at all."""
+_INDEX_COLUMNS = """ARRAY(
+  SELECT attname FROM unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS k(number, place), pg_attribute
+  WHERE attrelid = indrelid AND attnum = number ORDER BY place)"""
+_KEY = f"""coalesce((
+  SELECT {_INDEX_COLUMNS} FROM pg_index WHERE indrelid = {{0}}.oid AND indisvalid AND indimmediate
+     AND CASE {{0}}.relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END), ARRAY[]::name[])"""
+_FIRST_USER_OID = 16384
+_TABLES = f"""
+WITH publication AS (
+  SELECT oid, pubname, xmin::text AS changed_by, to_jsonb(pg_publication) ->> 'pubgencols' AS generated
+  FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
+published AS MATERIALIZED (
+  SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = (SELECT pubname FROM publication))
+SELECT json_build_object(
+  'name', relname, 'quoted', format('%I.%I', nspname, relname), 'oid', t.oid::int8, 'kind', relkind::text,
+  'identity', {_IDENTITY.format("t")},
+  'key', {_KEY.format("t")},
+  'primary_key', (
+    SELECT json_build_array(
+      quote_ident(conname),
+      'UNIQUE (' || (SELECT string_agg(quote_ident(name), ', ') FROM unnest({_INDEX_COLUMNS}) AS name) || ')'
+        || CASE WHEN condeferred THEN ' INITIALLY DEFERRED' WHEN condeferrable THEN ' DEFERRABLE' ELSE '' END,
+      {_INDEX_COLUMNS}, indisvalid AND indimmediate)
+    FROM pg_constraint JOIN pg_index ON indexrelid = conindid WHERE conrelid = t.oid AND contype = 'p'),
+  'partition_key', ARRAY(
+    WITH RECURSIVE tree(id) AS (
+      SELECT t.oid WHERE t.relkind = 'p' UNION ALL SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = id)
+    SELECT DISTINCT attname FROM tree JOIN pg_partitioned_table ON partrelid = id CROSS JOIN unnest(partattrs) AS number
+    LEFT JOIN pg_attribute ON attrelid = id AND attnum = number ORDER BY 1),
+  'checks_generated', current_setting('server_version_num')::int >= 180000,
+  'publishes_generated', EXISTS (SELECT FROM publication WHERE generated = 's'),
+  'columns', ARRAY(SELECT json_build_array(attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
+                                           xmin::text)
+                   FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
+  'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
+  'partitions', ARRAY(
+    WITH RECURSIVE tree(id, attached_by) AS (
+      SELECT t.oid, '' UNION ALL
+      SELECT inhrelid, attached_by || ' ' || pg_inherits.xmin FROM tree JOIN pg_inherits ON inhparent = id
+      WHERE t.relkind = 'p')
+    SELECT (SELECT json_build_array(
+      p.oid::int8, p.relfilenode::int8, p.oid::regclass::text, {_IDENTITY.format("p")}, {_KEY.format("p")},
+      p.relpersistence = 'p' AND p.relkind = 'r', attached_by,
+      ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = id AND atthasmissing)) FROM pg_class AS p WHERE oid = id)
+    FROM tree WHERE (SELECT relkind <> 'p' FROM pg_class WHERE oid = id) ORDER BY id),
+  'type_parts', ARRAY(
+    WITH RECURSIVE used(id) AS (
+      SELECT atttypid FROM pg_attribute WHERE attrelid = t.oid AND atttypid >= {_FIRST_USER_OID} UNION
+      SELECT unnest((SELECT ARRAY[typelem, typbasetype] || ARRAY(
+        SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid) FROM pg_type WHERE oid = id))
+      FROM used WHERE id >= {_FIRST_USER_OID})
+    SELECT part FROM (
+      SELECT 0::oid, coalesce(string_agg(attnum || ' ' || atttypid, ',' ORDER BY attrelid, attnum), '')
+      FROM pg_attribute WHERE attrelid = ANY(ARRAY(
+        SELECT typrelid FROM pg_type WHERE oid = ANY(ARRAY(SELECT id FROM used)))) UNION ALL
+      SELECT oid, xmin || ' ' || enumlabel FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT id FROM used))
+    ) AS parts(age, part) ORDER BY age),
+  'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
+  'publication_changed_by', (SELECT changed_by FROM publication),
+  'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
+  'is_owned', pg_has_role(relowner, 'USAGE'),
+  'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE, -- NULL if it was dropped just now
+  'hides_rows', row_security_active(t.oid), 'user', quote_ident(current_user))::text
+FROM pg_class AS t JOIN pg_namespace ON pg_namespace.oid = relnamespace
+LEFT JOIN pg_publication_rel AS member ON prrelid = t.oid AND prpubid = (SELECT oid FROM publication)
+WHERE relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace
+  AND relname = ANY({PLACEHOLDER}::name[]) AND relkind IN ('r', 'p', 'v', 'm', 'f') ORDER BY relname"""
+_FILLED_PARTITIONS = f"SELECT 1 FROM unnest({PLACEHOLDER}::oid[]) AS id WHERE pg_relation_size(id) > 0 LIMIT 1"

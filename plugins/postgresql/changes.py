@@ -1,0 +1,505 @@
+"""Change data capture (CDC) for PostgreSQL, through logical replication.
+
+A position of the log is an LSN as a number. The server keeps its log from the slot's confirmed position, which follows
+the commits of the sink. It starts there without an error if it is asked for an earlier position, so `open_log` compares
+the two first.
+
+The slot may also be behind the position, after a crash of the server or of a node. So is the slot of a server that was
+restored from a copy of its files, whose log has since taken another course. To tell these apart, the log is read from
+the slot's position. The last transaction before our position must be the one that `origin` names.
+"""
+# ruff: noqa: S608 -- values are parameters
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import re
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any, NamedTuple, Self, cast
+
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, CollectError, Permanent, PluginContext, PositionMoved, Schema
+from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, SlotSize
+from collect_node.plugin.options import InvalidOption, about
+from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, Truncate
+from plugins.postgresql import catalog as postgresql_catalog
+from plugins.postgresql import pgoutput
+from plugins.postgresql.catalog import CatalogTable
+from plugins.postgresql.dialect import DIALECT, Postgresql
+from plugins.postgresql.pgoutput import START, LogRelation, RowDecoder
+from plugins.postgresql.replication import ReplicationStream
+from plugins.postgresql.slot import ReplicationSlot
+from plugins.postgresql.values import choose_output_decoder
+from plugins.row_security import HIDDEN_ROWS
+from plugins.sql.connection import connect_database
+from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.reading import relation
+from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
+from plugins.sql.reading.relation import Relation
+
+EVENTS_PER_READ, BYTES_PER_READ = 1000, 1 << 20
+"""`read_events` returns at the first commit after either, or within a transaction at four times as much."""
+WAIT_SECONDS = 0.05
+"""The time between two looks at transactions that must end first."""
+MAX_PAGE_HEADER = 40
+"""Bytes by which the place of the next record of the log may be ahead of the end of the last."""
+_REDEFINED = "its name, its columns or its key have changed"
+
+
+class PostgresqlChangesOptions(SqlChangesOptions):
+    url: Annotated[str, about("The database, without the password.", DIALECT.example_url)] = ""
+    publication: Annotated[
+        str,
+        about(
+            "A publication that an administrator has created, if the user may not. By default the task creates its "
+            "own, and adds new tables to it.",
+            "collect",
+        ),
+    ] = ""
+    temporary_slot: Annotated[
+        bool,
+        about(
+            "`true`: the server drops the replication slot when the connection ends, so it cannot fill the disk. "
+            "Each run, and each interruption, then loads all tables again.",
+            True,
+        ),
+    ] = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.parsed_url.dialect != DIALECT:
+            raise InvalidOption("url", "must name a database of PostgreSQL", allowed=DIALECT.example_url)
+        if self.temporary_slot and not self.initial_snapshot:
+            problem = "would lose the changes during each interruption without initial_snapshot"
+            raise InvalidOption("temporary_slot", problem, remedy="remove one of them")
+
+
+class _Snapshot(NamedTuple):
+    """Which transactions a query sees. Their ids have 32 bits, as in the log."""
+
+    next_id: int
+    running: frozenset[int]
+
+    @classmethod
+    async def read(cls, db: Database) -> Self:
+        [[text]] = await db.fetch_rows("SELECT pg_current_snapshot()::text")
+        _, next_id, *running = (int(number) & 0xFFFF_FFFF for number in re.findall(r"\d+", text))
+        return cls(next_id, frozenset(running))
+
+    def sees(self, xid: int) -> bool:
+        return (xid - self.next_id) & 0x8000_0000 != 0 and xid not in self.running
+
+
+class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
+    """Changes of the tables of a PostgreSQL schema. Each record is a row as it is after the change."""
+
+    defining_options = frozenset({
+        "table", "tables", "exclude", "schema", "initial_snapshot", "stream", "url", "publication", "temporary_slot",
+        "path", "engine",
+    })  # fmt: skip
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._stream: ReplicationStream | None = None
+        self._slot = self._name_slot("")
+        self._tables: dict[int, CatalogTable] = {}
+        """The selected tables by their ids, as the catalogue had them last."""
+        self._dropped: dict[tuple[int, str], list[str]] = {}
+        """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
+        self._parent: CatalogTable | None = None
+        """The partitioned table that the last message described. The next one describes one of its partitions."""
+        self._log_relations: dict[int, LogRelation] = {}
+        self._decoders: dict[int, RowDecoder | None] = {}
+        self._loaded: dict[str, tuple[_Snapshot, int]] = {}
+        """A table without a key -> the snapshot of its load, and a position after all transactions in that."""
+        self._recent = deque[int](maxlen=100_000)
+        """The ids of the latest transactions that may not be visible yet."""
+        self._lsn, self._commit_time, self._changed_at = 0, 0.0, ""
+        self._origin: dict[str, Any] = {}
+        """That of the position. "commit": the position and the time of the last commit that was read."""
+        self._replayed: list[Any] | None = None
+        """The same for the part of the log that is read again. None: that part has ended."""
+        self._begun: tuple[int, int] | None = None
+        """The position of the commit and the id of the transaction that is being read."""
+
+    def _name_slot(self, owner: str, name: str = "") -> ReplicationSlot:
+        name = name or _derive_slot_name(owner)
+        return ReplicationSlot(name, self.options.publication or name, not self.options.publication)
+
+    async def release(self, owner: str, slot: str) -> None:
+        if slot not in ("", _derive_slot_name(owner)):  # the task was restored under another name
+            raise Permanent("another task has created it, and may still need it", code="source-changed")
+        async with self.borrow_connection() as db:
+            await self._name_slot(owner).drop(db)
+
+    async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
+        """The node also asks while the task does not run, so this is where an idle publication is kept harmless."""
+        own = self._name_slot(owner, slot)
+        async with self.borrow_connection() as db:
+            await self._withdraw_unsafe_tables(db, own)
+            rows = await db.fetch_rows(_SLOT_SIZE, own.name)
+        return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
+
+    async def _withdraw_unsafe_tables(self, db: Database, slot: ReplicationSlot) -> None:
+        for text in await slot.withdraw_unsafe_tables(db):
+            await self.context.alert(text, critical=True)
+
+    @staticmethod
+    def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
+        name = slot or _derive_slot_name(owner)
+        drop_slot = f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{name}'"
+        return drop_slot if table.get("publication") else f"{drop_slot}; DROP PUBLICATION IF EXISTS {name}"
+
+    async def check_connection(self) -> None:
+        await self.preview_changes(ChangeContext())
+
+    async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
+        """Raise Permanent with each setting, privilege and replica identity that is missing."""
+        async with self.borrow_connection() as db:
+            await self.require_named_tables(db)
+            tables = await self._read_tables(db, await self.list_table_names(db))
+            followed = [table for table in tables if not changes.get_rules(table.name).skip]
+            problems = await self._slot.list_missing_settings(db, followed)
+            is_listed = not self._slot.owns_publication and await self._slot.has_publication(db)
+            for table in followed:
+                if problem := table.find_problem():
+                    problems.append(f"table {table.name}: {problem}")
+                if is_listed and table.membership is None and table.is_safe_to_publish:
+                    problems.append(f"table {table.name}: {self._slot.explain_unpublished(db, table)}")
+            if problems:
+                raise Permanent(f"{db.label}: " + ". Also, ".join(problems), code="server")
+            risks = await self._slot.list_risks(db, is_temporary=self.options.temporary_slot)
+        return ChangePreview(keys={at.name: at.key for at in sorted(tables, key=lambda at: at.name)}, warnings=risks)
+
+    async def _read_tables(self, db: Database, names: Sequence[str]) -> list[CatalogTable]:
+        return await postgresql_catalog.read_tables(db, self.options.schema, names, self._slot.publication)
+
+    async def shutdown(self) -> None:
+        stream, self._stream = self._stream, None
+        try:
+            if stream is not None:
+                await stream.close()
+                if self.options.temporary_slot:
+                    with contextlib.suppress(CollectError):
+                        async with self.borrow_connection() as db:
+                            await self._slot.drop(db)
+        finally:
+            await super().shutdown()
+
+    # ---- the log
+
+    async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
+        if self.options.temporary_slot:
+            position = None
+        self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
+        async with self.borrow_connection() as db:
+            await self._withdraw_unsafe_tables(db, slot)  # first, because the checks below may end the run
+            if position is None:
+                await self.require_named_tables(db)
+            names = [name for name in await self.list_table_names(db) if not context.changes.get_rules(name).skip]
+            if missing := await slot.list_missing_settings(db, await self._read_tables(db, names)):
+                raise Permanent(f"{db.label}: " + ". Also, ".join(missing), code="server")
+            log = cast("Postgresql", await connect_database(self.context, pooled=False, replication=True))
+            self._stream = stream = ReplicationStream(log, self.options.timeout)
+            system, timeline, end, _ = await stream.run_command("IDENTIFY_SYSTEM")
+            origin = {"slot": slot.name, "system": system, "timeline": timeline}
+            if position is None:
+                risks = await slot.list_risks(db, is_temporary=self.options.temporary_slot)
+                position = ChangePosition(log=await self._create_slot(db, stream), origin=origin, warnings=risks)
+            elif gap := await self._find_gap(db, position, origin, _parse_lsn(end), exact=context.changes.exact_resume):
+                raise self._explain_gap(f"{db.label}: {gap}")
+            last = position.origin.get("commit")
+            start = min(position.log, await slot.take_over(db) or 0) if last else position.log
+        if last and start < position.log:
+            self._replayed = last if last[0] < start else []
+        self._lsn, self._origin = position.log, position.origin
+        publication = log.quote_name(slot.publication).replace("'", "''")
+        options = f"proto_version '1', publication_names '{publication}'"
+        await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {_format_lsn(start)} ({options})")
+        return position
+
+    def _explain_gap(self, gap: str) -> Permanent:
+        remedy = f"to load all tables again, run `{self.context.refresh_command}`"
+        return Permanent(f"{gap}, so changes may be lost; {remedy}", code="source-changed")
+
+    async def _create_slot(self, db: Database, stream: ReplicationStream) -> int:
+        """Create the publication, which must be older than the slot, and the slot. Returns the position to start at.
+
+        A slot of an earlier attempt or generation is used again, so that a node that was frozen cannot drop it.
+        """
+        if not await self._slot.has_publication(db):
+            await self._slot.drop(db)
+            await self._slot.create_publication(db)
+        if (confirmed := await self._slot.take_over(db)) is not None:
+            return max(confirmed, await self.find_log_end())
+        temporary = " TEMPORARY" * self.options.temporary_slot
+        command = f"CREATE_REPLICATION_SLOT {self._slot.name}{temporary} LOGICAL pgoutput NOEXPORT_SNAPSHOT"
+        return _parse_lsn((await stream.run_command(command))[1])
+
+    async def _find_gap(
+        self, db: Database, position: ChangePosition, origin: dict[str, Any], end: int, *, exact: bool
+    ) -> str:
+        """Say why the log cannot be continued at a position; "" if it can."""
+        if origin["system"] != position.origin["system"]:
+            return "it is another server than in the last run"
+        if origin["timeline"] != position.origin["timeline"] or end + MAX_PAGE_HEADER < position.log:
+            return "the server has failed over, or was restored from a backup"
+        if (confirmed := await self._slot.take_over(db)) is None:
+            return f"the replication slot {self._slot.name} was dropped, or has exceeded max_slot_wal_keep_size"
+        if not await self._slot.has_publication(db):
+            return f"the publication {self._slot.publication} was dropped"
+        if exact and confirmed > position.log:
+            shared, key = self.context.shared, (ReplicationSlot, self._slot.name)
+            if shared is not None and shared.get(key) != position.log:
+                shared[key] = position.log  # the slot's last reader may have committed since the sink was opened
+                raise PositionMoved(None)
+            return f"the replication slot {self._slot.name} is ahead of the sink, which may have been restored"
+        return ""
+
+    async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
+        assert self._stream is not None
+        await self._stream.wait_for_messages(timeout)
+        messages, events, size = self._stream.messages, list[Event](), 0
+        while messages and self._replayed is not None:
+            self._replay_message(messages)
+        while messages:
+            scale = 1 if self._begun is None else 4
+            if len(events) >= EVENTS_PER_READ * scale or size >= BYTES_PER_READ * scale:
+                break
+            data = messages.popleft()
+            size += len(data)
+            if data[0] == pgoutput.KEEPALIVE:
+                lsn, urgent = pgoutput.parse_keepalive(data)
+                if self._begun is None and (lsn > self._lsn or urgent):
+                    self._lsn = max(self._lsn, lsn)
+                    events.append(Commit(self._lsn, urgent=urgent))
+            elif data[START] in (pgoutput.INSERT, pgoutput.UPDATE, pgoutput.DELETE):
+                oid = int.from_bytes(data[START + 1 : START + 5])
+                decoder = self._decoders[oid] if oid in self._decoders else await self._create_decoder(oid, events)
+                if decoder is not None and not (self._loaded and self._is_loaded(decoder.table)):
+                    events += decoder.decode_changes(data, self._changed_at)
+            else:
+                self._handle_message(data, events)
+        return events, size
+
+    def _replay_message(self, messages: deque[bytes]) -> None:
+        """Skip the next message if the sink has it. Otherwise end the replay; raises Permanent if the log differs."""
+        data, lsn = messages[0], 0
+        if data[0] == pgoutput.KEEPALIVE:
+            lsn, _ = pgoutput.parse_keepalive(data)
+        elif data[START] == pgoutput.BEGIN:
+            lsn, committed, _ = pgoutput.parse_begin(data)
+            self._replayed = [lsn, committed.timestamp()] if lsn < self._lsn else self._replayed
+        elif data[START] == pgoutput.RELATION:
+            self._log_relations[int.from_bytes(data[START + 1 : START + 5])] = pgoutput.parse_relation(data)
+        if lsn < self._lsn:
+            messages.popleft()
+        elif self._replayed == self._origin["commit"]:
+            self._replayed = None
+        else:
+            raise self._explain_gap("the log differs from what was read before; the server was restored from a backup")
+
+    def _handle_message(self, data: bytes, events: list[Event]) -> None:
+        parent, self._parent = self._parent, None
+        match data[START]:
+            case pgoutput.BEGIN:
+                lsn, committed, xid = pgoutput.parse_begin(data)
+                self._begun, self._commit_time = (lsn, xid), committed.timestamp()
+                self._changed_at = committed.isoformat().replace("+00:00", "Z")
+                self._recent.append(xid)
+            case pgoutput.COMMIT:
+                assert self._begun is not None
+                self._origin["commit"] = [self._begun[0], self._commit_time]
+                self._begun, self._lsn = None, pgoutput.parse_commit(data)
+                events.append(Commit(self._lsn, self._commit_time))
+            case pgoutput.RELATION:
+                oid = int.from_bytes(data[START + 1 : START + 5])
+                if self._log_relations.get(oid) != (described := pgoutput.parse_relation(data)):
+                    self._log_relations[oid] = described
+                    self._decoders.pop(oid, None)
+                if (table := self._tables.get(oid)) is not None:
+                    self._parent = table if table.kind == "p" else None
+                elif parent is not None and all(partition.oid != oid for partition in parent.partitions):
+                    events.append(Reload(parent.name, "its partitions have changed", compatible=True))
+            case pgoutput.TRUNCATE:
+                names = filter(None, map(self._find_table_name, pgoutput.parse_truncate(data)))
+                events += [Truncate(name) for name in names if not self._is_loaded(name)]
+            case kind if kind not in pgoutput.IRRELEVANT:
+                raise Permanent(f"the log has a message of the unknown type {chr(kind)!r}", code="server")
+
+    def _find_table_name(self, oid: int) -> str:
+        """Return the table that gets the changes with this id; "" if they are not followed."""
+        if (oid, name := self._log_relations[oid].name) in self._dropped:
+            return name
+        return self._tables[oid].name if oid in self._tables else ""
+
+    def _is_loaded(self, table: str) -> bool:
+        """Check whether the load of a table without a key contains the current transaction."""
+        if table not in self._loaded or self._begun is None:
+            return False
+        snapshot, end = self._loaded[table]
+        if self._begun[0] > end:
+            del self._loaded[table]
+        return self._begun[0] <= end and snapshot.sees(self._begun[1])
+
+    async def _create_decoder(self, oid: int, events: list[Event]) -> RowDecoder | None:
+        """Return the decoder for the columns that a table has at this place of the log. None: it is not followed."""
+        if not (name := self._find_table_name(oid)):
+            self._decoders[oid] = None
+            return None
+        logged, dimensions = self._log_relations[oid], dict[str, int]()
+        async with self.borrow_connection() as db:
+            if (key := self._dropped.get((oid, name))) is not None:
+                fits = _has_key(logged, key)
+            else:
+                if not _is_earlier_form(logged, self._tables[oid]):
+                    events.append(CatalogChange())
+                    await self._note_new_columns(db, oid)
+                table = self._tables[oid]
+                key, fits = table.key, _is_earlier_form(logged, table)
+                dimensions = {column.name: column.dimensions for column in table.columns}
+            columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
+        if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
+            begin = max((index + 1 for index, event in enumerate(events) if type(event) is Commit), default=0)
+            events.insert(begin, Reload(name, _REDEFINED))
+        names = {column.name for column in columns}
+        has_old_rows = len(logged.identity) == len(columns)
+        key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
+        schema = Schema(tuple(column.field for column in columns), tuple(key) if {*key} <= names else ())
+        decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
+        self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
+        return self._decoders[oid]
+
+    async def _note_new_columns(self, db: Database, oid: int) -> None:
+        """Accept the columns that were added to a table since the last look, if nothing else has changed."""
+        table = self._tables[oid]
+        for current in await self._read_tables(db, [table.name]):
+            if current.oid == oid and current.has_only_gained_columns(table):
+                self._tables[oid] = replace(table, columns=current.columns)
+
+    async def find_log_end(self) -> int:
+        """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
+        async with self.borrow_connection() as db:
+            [[end]] = await db.fetch_rows("SELECT pg_current_wal_insert_lsn() - '0/0'")
+            if end == self._lsn or (end - self._lsn <= MAX_PAGE_HEADER and self._lsn % 1024 == 0):
+                return self._lsn
+            await db.execute("SET LOCAL synchronous_commit = local; SELECT pg_current_xact_id()")
+        return int(end)
+
+    def has_reached(self, position: int, end: int) -> bool:
+        return position >= end
+
+    def measure_distance(self, position: int, end: int) -> int:
+        return max(0, end - position)
+
+    async def wait_until_visible(self) -> None:
+        """A commit is in the log, but not visible, while it waits for a synchronous standby."""
+        while self._recent:
+            async with self.borrow_connection() as db:
+                snapshot = await _Snapshot.read(db)
+            if all(map(snapshot.sees, self._recent)):
+                self._recent.clear()
+                self._recent.extend(self._begun[1:] if self._begun else ())
+                return
+            await asyncio.sleep(WAIT_SECONDS)
+
+    async def confirm_position(self, position: int) -> None:
+        if self._stream is not None and self._replayed is None:
+            self._stream.send_status(position)
+
+    # ---- the tables
+
+    async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
+        async with self.borrow_connection() as db:
+            names = [*filter(selects, await self.list_table_names(db))]
+            tables = await self._read_tables(db, names)
+            if missing := await self._slot.list_missing_settings(db, tables):
+                raise Permanent(f"{db.label}: " + ". Also, ".join(missing), code="server")
+            problems = await self._slot.update_publication(db, tables)
+            if any(table.membership is None and not table.find_problem() for table in tables):
+                tables = await self._read_tables(db, names)
+            describe = functools.partial(
+                postgresql_catalog.describe_table, owns_publication=self._slot.owns_publication
+            )
+            infos = {at.name: await describe(db, at, known.get(at.name)) for at in tables}
+        before, self._tables = self._tables, {table.oid: table for table in tables}
+        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
+        self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
+        self._decoders = {oid: at for oid, at in self._decoders.items() if before.get(oid) == self._tables.get(oid)}
+        for table in tables:
+            if table.name in known and not table.has_only_gained_columns(before.get(table.oid, table)):
+                infos[table.name] = infos[table.name]._replace(reload=Reload(table.name, _REDEFINED))
+            if table.membership is None and not infos[table.name].problem:
+                infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
+        return infos
+
+    async def describe_relation(self, db: Database, table: str) -> Relation:
+        tables = await self._read_tables(db, [table])
+        key = tables[0].key if tables else []
+        if problem := next((known.find_problem() for known in tables if known.hides_rows), ""):
+            raise Permanent(f"table {table}: {problem}", code=HIDDEN_ROWS)  # the log would not hide them
+        described = await relation.describe_table(db, self.options.schema, table, key, children=False)
+        generated = (await db.read_write_rules(self.options.schema, table)).generated
+        columns = {name: column for name, column in described.columns.items() if name not in generated}
+        return replace(described, columns=columns, primary_key=tuple(key), keyless=not key)
+
+    async def prepare_load(self, table: str) -> list[Any]:
+        """A transaction that changed the table before it was published may still be open."""
+        self._loaded.pop(table, None)
+        oids = [part.oid for at in self._tables.values() if at.name == table for part in at.partitions]
+        async with self.borrow_connection() as db:
+            if await _wait_for_writers(db, oids):
+                await self._slot.reset_decoder_cache(db)
+                await _wait_for_writers(db, oids)
+        return await super().prepare_load(table)
+
+    async def begin_snapshot(self, db: Postgresql, table: str) -> None:
+        await db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        await db.execute(f"LOCK TABLE {db.quote_table(self.options.schema, table)} IN ACCESS SHARE MODE")
+        snapshot = await _Snapshot.read(db)
+        self._loaded[table] = snapshot, await self.find_log_end()
+
+
+def _derive_slot_name(owner: str) -> str:
+    return f"collect_{hashlib.blake2b(owner.encode(), digest_size=8).hexdigest()}"
+
+
+async def _wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
+    """Wait until the transactions have ended that are changing these tables now. Returns whether there were any."""
+    writers = first = {writer for (writer,) in await db.fetch_rows(_WRITERS, oids)}
+    while writers:
+        await asyncio.sleep(WAIT_SECONDS)
+        writers = writers & {writer for (writer,) in await db.fetch_rows(_WRITERS, oids)}
+    return bool(first)
+
+
+def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
+    """Check whether the table is as the log describes it, apart from columns that were added since."""
+    is_same = logged.name == table.name and _has_key(logged, table.key)
+    return is_same and logged.columns == table.log_columns[: len(logged.columns)]
+
+
+def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
+    has_old_rows = len(logged.identity) == len(logged.columns)
+    return {*key} <= {*logged.identity} if has_old_rows else {*key} == {*logged.identity}
+
+
+def _parse_lsn(text: str | None) -> int:
+    high, low = str(text).split("/")
+    return int(high, 16) << 32 | int(low, 16)
+
+
+def _format_lsn(lsn: int) -> str:
+    return f"{lsn >> 32:X}/{lsn & 0xFFFF_FFFF:X}"
+
+
+_SLOT_SIZE = f"""
+SELECT greatest(0, pg_current_wal_lsn() - confirmed_flush_lsn), pg_current_wal_lsn() - restart_lsn
+FROM pg_replication_slots WHERE slot_name = {PLACEHOLDER} AND restart_lsn IS NOT NULL"""
+_WRITERS = f"""
+SELECT virtualtransaction FROM pg_locks
+WHERE relation = ANY({PLACEHOLDER}::oid[]) AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND granted
+  AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""

@@ -1,0 +1,899 @@
+"""PostgreSQL, through the driver asyncpg.
+
+Columns with a type that JSON lacks are read as text, formatted by the server. Statements are not cached by name, so
+a pooler such as PgBouncer may sit in between.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import itertools
+import math
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
+
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.exact_json import from_json
+from collect_node.plugin.types import Field, Type
+from collect_node.plugin.values import ZERO_DATE
+from plugins import row_security
+from plugins.postgresql import copy as postgresql_copy
+from plugins.postgresql import types as postgresql_types
+from plugins.postgresql import values as postgresql_values
+from plugins.postgresql.copy import CopyPart
+from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
+from plugins.postgresql.wire import parse_type_modifiers, record_messages
+from plugins.sql.coercion import ValueCheck, build_fraction_check
+from plugins.sql.database import (
+    ALIAS,
+    PLACEHOLDER,
+    ChangeCounter,
+    Column,
+    Connect,
+    FetchRows,
+    OpenTransaction,
+    Row,
+    RowPage,
+    SortKey,
+    SqlCondition,
+    TableChange,
+    TableIndex,
+    TableName,
+    TableSchema,
+    WriteRules,
+    build_lock_wait_error,
+)
+from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.url import (
+    ConnectionSettings,
+    Dialect,
+    build_unreachable_error,
+    create_tls_context,
+    strip_query_wrapper,
+)
+from plugins.sql.values import (
+    describe_decimal,
+    encode_float,
+    format_datetime,
+    shorten_float32,
+    to_base64,
+)
+from plugins.tunnel import TunnelLoop
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+APPLICATION_NAME = "collect-node"
+"""Begins the `application_name` of each transaction."""
+LOCK_TIMEOUT = "55P03"
+NUL = b"\\u0000"
+"""The character NUL in JSON."""
+SWAP_WAIT, SWAP_POLLS = 1.0, 20
+"""Seconds for which a swap waits for readers, and how often it looks at them."""
+FETCH_ROWS = 200
+"""Rows between two checks of how large a page has become."""
+TEXT_OID = 25
+_OUTPUT_SETTINGS = {
+    "TimeZone": "UTC", "DateStyle": "ISO", "IntervalStyle": "iso_8601", "extra_float_digits": "3", "bytea_output": "hex"
+}  # fmt: skip
+"""How the server must write values."""
+_REPLICATION_SETTINGS = {**_OUTPUT_SETTINGS, "replication": "database", "application_name": APPLICATION_NAME}
+
+
+def _format_utc_timestamp(text: str) -> str:
+    """Convert a timestamptz to RFC 3339. Values such as `infinity` and those before Christ stay as they are."""
+    return text[:-3].replace(" ", "T", 1) + "Z" if text.endswith("+00") else text
+
+
+JsonConverter = Callable[[Any], Any] | None
+_NATIVE: dict[str, tuple[str, JsonConverter]] = {
+    **dict.fromkeys(("int2", "int4", "int8", "oid"), ("integer", None)),
+    **dict.fromkeys(("text", "varchar", "bpchar", "name"), ("text", None)),
+    **dict.fromkeys(("json", "jsonb"), ("json", from_json)),
+    "bool": ("boolean", None),
+    "bytea": ("binary", to_base64),
+    "float4": ("number", shorten_float32),
+    "float8": ("number", encode_float),
+}
+"""Types that the driver returns as JSON has them, or nearly."""
+_AS_TEXT: dict[str, tuple[str, JsonConverter]] = {
+    "date": ("date", None),
+    "numeric": ("decimal", None),
+    "time": ("time", None),
+    "timestamp": ("datetime", format_datetime),
+    "timestamptz": ("timestamp", _format_utc_timestamp),
+}
+_MAX_INTEGERS = {"int2": 2**15 - 1, "int4": 2**31 - 1}
+_NATIVE_ARRAYS = {"int2[]", "int4[]", "int8[]", "text[]", "varchar[]", "bool[]"}
+
+_ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
+    "08": (Retryable, "unreachable", ""),
+    "22": (Permanent, "value", ""),
+    "54000": (Permanent, "value", ""),  # too large for a row or an index
+    **dict.fromkeys(("21000", "23", "44", "P0001"), (Permanent, "refused", "")),  # P0001: raised by a trigger
+    "25006": (Permanent, "query", "a source may only read"),
+    "25P03": (Retryable, "unreachable", ""),
+    "28": (Permanent, "credentials", CREDENTIALS_REMEDY),
+    "3D000": (Permanent, "source-missing", "check the database in the URL"),
+    "3F000": (Permanent, "query", "check the name of the schema, or create it"),
+    "40": (Retryable, "conflict", "two transactions waited for each other"),
+    "42501": (Permanent, "permission", "ask for the privilege, or use another user"),
+    "42P01": (Permanent, "source-missing", "check the name of the table"),
+    "53100": (Retryable, "disk-full", "free some space on the disk of the server"),
+    "53": (Retryable, "busy", "the server lacks a resource"),
+    "57014": (Permanent, "timeout", "raise timeout, or create an index on the columns of key and range"),
+    "57": (Retryable, "unreachable", ""),
+    "58": (Retryable, "unreachable", ""),
+}
+"""By SQLSTATE or its class, the first two characters."""
+
+
+class Postgresql(ServerDatabase):
+    """A connection to PostgreSQL."""
+
+    name = "PostgreSQL"
+    max_name_bytes = 63
+    nulls_last = swaps_tables = takes_tables = exports_snapshots = True
+    null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
+    types = {"name": "text", "integer": "bigint", "text": "text", "timestamp": "timestamptz"}
+
+    def __init__(self, settings: ConnectionSettings) -> None:
+        import asyncpg
+
+        super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
+        self._connection: Any = None
+        self._operators: dict[str, str] = {}
+        """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
+        self._handed_over = False
+        self._blocked = False
+        """A statement of this transaction has waited for a lock in vain."""
+        digest = hashlib.blake2b(settings.target.encode(), digest_size=7).digest()
+        self._lock_key = int.from_bytes(digest) if settings.target else 0
+        """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
+
+    async def connect(self) -> Self:
+        import asyncpg
+
+        settings, url = self._settings, self._settings.url
+        connect = functools.partial(
+            asyncpg.connect,
+            host=url.socket or settings.address or url.host,
+            port=url.port,
+            user=url.user,
+            password=settings.password or "",  # with None, the driver would read ~/.pgpass
+            database=url.database or None,
+            statement_cache_size=0,
+            server_settings=_REPLICATION_SETTINGS if settings.replication else None,
+            timeout=None,
+            loop=settings.route.tunnel and TunnelLoop(settings.route.tunnel),
+        )
+        async with self.guard_call(self._connect_timeout):
+            try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
+                self._connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
+            except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
+                if settings.tls != "auto" or "SSL" not in str(error):
+                    raise
+                self._connection = await connect(ssl=False)
+        detect_dead_peer(self._connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
+        return self
+
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
+        if column.kind == "binary":
+            return f"decode({PLACEHOLDER}::text, 'base64')", value
+        return f"{PLACEHOLDER}::text::{column.type}", str(value)
+
+    def build_sort_key(self, column: Column) -> SortKey:
+        """Use the text of the value as its position, unless its JSON form is exact. The server casts it back."""
+        key = super().build_sort_key(column)
+        if column.kind == "json":
+            key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
+        elif column.kind.startswith("decimal") and (number := column.to_json) is not None:
+            key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
+        if column.kind in ("binary", "integer"):
+            return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
+        return msgspec.structs.replace(
+            key,
+            cast="" if column.key_type.startswith('"pg_catalog".') else column.key_type,  # for a domain over an enum
+            bind=lambda value: (f"{PLACEHOLDER}::text::{column.key_type}", str(value)),
+            operators=self._operators.get(column.key_type, ""),
+        )
+
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        return postgresql_values.make_exact(column, count_changed)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:  # noqa: ARG002 -- a row is a value
+        digest = f"encode(sha224(textsend(ROW({ALIAS}.*)::text)), 'hex')"
+        return Column(name="", quoted=digest, select=digest, kind="text", key_type='"pg_catalog"."text"')
+
+    async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
+        """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
+        try:
+            async with self.transaction(read_only=True):
+                for source in sources:  # locks the tables behind views, queries and partitioned tables
+                    await self.fetch_rows(f"SELECT 1 FROM {source} LIMIT 0")
+                return [OpenTransaction(*row) for row in await self.fetch_rows(_OPEN_TRANSACTIONS)]
+        except Permanent as error:
+            if error.code != "permission":
+                raise
+            return ()
+
+    async def explain_hidden_transactions(self) -> str:
+        [[is_standby, sees_locks]] = await self.fetch_rows(
+            "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
+            "AND has_table_privilege('pg_stat_activity', 'SELECT') "
+            "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
+        )
+        if is_standby:
+            return "a standby does not show the open transactions of its primary"
+        return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
+
+    async def identify_table(self, schema: str | None, name: str) -> tuple[object, ...]:
+        """Do not use the system identifier: a server that was restored from a backup has the same one."""
+        place = f"to_regclass({PLACEHOLDER}::text)::oid" if name else f"coalesce({PLACEHOLDER}::text, current_schema())"
+        statement = f"SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), {place}::text"
+        [row] = await self.fetch_rows(statement, self.quote_table(schema, name) if name else schema)
+        return tuple(row) if row[2] else ()
+
+    async def execute(self, statement: str, *values: Any) -> None:
+        async with self._ensure_transaction():
+            await self._connection.execute(_number_placeholders(statement), *values)
+
+    async def execute_script(self, script: str) -> bool:
+        """The server runs several statements as one transaction. A single one runs outside of any, as VACUUM must."""
+        async with self.guard_call():
+            with contextlib.suppress(AttributeError):  # the driver expects a status, but mere comments have none
+                await self._connection.execute(script)
+        return not self._connection.is_in_transaction()
+
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        async with self._ensure_transaction():
+            if not large_columns:
+                return RowPage(await self._connection.fetch(_number_placeholders(statement), *values))
+            # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
+            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
+            rows: list[Row] = []
+            size = 0
+            while fetched := await cursor.fetch(FETCH_ROWS):
+                rows += fetched
+                size += sum(len(row[index] or "") for index in large_columns for row in fetched)
+                if size > max_bytes:
+                    return RowPage(rows, truncated=True)
+            return RowPage(rows)
+
+    async def prefer_index_order(self) -> None:
+        """Without statistics, as after a load, the planner would sort the rest of the shard for each page."""
+        await self.execute("SET LOCAL enable_sort = off; SET LOCAL jit = off")
+
+    async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
+        from plugins.postgresql.pages import copy_page
+
+        async with self._ensure_transaction():
+            return await copy_page(self._connection, statement, values, kinds, max_bytes)
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Make the server read in the same order each time, and wait for a slow sink."""
+        await self.execute(
+            "SET LOCAL synchronize_seqscans = off; SET LOCAL max_parallel_workers_per_gather = 0; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {math.ceil(self._settings.timeout * 1000)}"
+        )
+        async with self.guard_call():
+            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
+
+        async def fetch(count: int) -> RowPage:
+            async with self.guard_call():
+                return RowPage(await cursor.fetch(count))
+
+        yield fetch
+
+    async def begin_transaction(self, *, read_only: bool) -> None:
+        """Keep all settings local to the transaction, because a pooler may hand the connection to others afterwards."""
+        variables = {
+            **_OUTPUT_SETTINGS,
+            "statement_timeout": math.ceil(self._settings.timeout * 1000),
+            "lock_timeout": math.ceil(self._lock_wait * 1000),
+            "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
+            "application_name": f"{APPLICATION_NAME} {self._settings.url.application_name}".strip(),
+        }
+        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in variables.items())
+        local += f"; {row_security.format_row_security(allow_hidden_rows=self._settings.allow_hidden_rows)}"
+        if self._lock_key:
+            local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
+        async with self.guard_call():
+            await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
+            self._in_transaction = True
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        self._in_transaction = False
+        async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
+            await self._connection.execute("COMMIT" if commit else "ROLLBACK")
+            if self._blocked and self._lock_key:
+                self._blocked = False
+                await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
+
+    async def explain_missing_snapshot(self, table: TableName | None) -> str:  # noqa: ARG002 -- each page checks it
+        return ""
+
+    async def begin_snapshot(self) -> None:
+        await self.begin_transaction(read_only=True)
+        await self.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+
+    async def read_data_versions(self, schema: str | None, name: str | None) -> Mapping[str, str]:  # noqa: ARG002
+        """The text of a snapshot changes with each commit that has written anything on the server."""
+        with contextlib.suppress(Permanent):  # not every compatible server has it
+            [[version]] = await self.fetch_rows("SELECT txid_current_snapshot()::text")
+            return {"": hashlib.blake2b(version.encode(), digest_size=8).hexdigest()}
+        return {}
+
+    async def export_snapshot(self, snapshot_id: str, *, exported: str, connect: Connect) -> None:
+        pid = int(self._connection.get_server_pid())  # sent at the login; a pooler makes one up
+        await export_snapshot(self, snapshot_id, exported=exported, connect=connect, announced_pid=pid)
+
+    async def join_snapshot(self, snapshot_id: str, source: str) -> ImportedSnapshot:
+        snapshot = ImportedSnapshot(self, snapshot_id, source)
+        await snapshot.find_holders()
+        return snapshot
+
+    def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """A statement on its own needs two more round trips; see `_ensure_transaction`."""
+        return contextlib.nullcontext() if self._in_transaction else self.transaction()
+
+    def _take_connection(self, other: Self) -> None:
+        self._connection, other._connection = other._connection, None
+
+    def _is_open(self) -> bool:
+        """A BEGIN or a COMMIT that has failed may leave a transaction open. Such a connection counts as closed."""
+        return not (self._connection is None or self._connection.is_closed() or self._connection.is_in_transaction())
+
+    async def _close_connection(self) -> None:
+        """Close it. The driver has already asked the server to cancel what a cancelled job left running."""
+        if self._connection is not None:
+            try:
+                with contextlib.suppress(OSError, *self._driver_errors):
+                    if not self._handed_over:
+                        await asyncio.wait_for(self._connection.close(), min(CLEANUP_TIMEOUT, self._settings.timeout))
+            finally:
+                self._abort_connection()
+
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        statement = (
+            "SELECT relname, nullif(reltuples, -1)::int8 FROM pg_class "
+            "WHERE relkind IN ('r', 'p') AND NOT (relispartition AND relnamespace IN ("
+            "SELECT parent.relnamespace FROM pg_inherits JOIN pg_class parent ON parent.oid = inhparent "
+            "WHERE inhrelid = pg_class.oid)) "
+            f"AND relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace ORDER BY relname"
+        )
+        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
+        return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def list_other_schemas(self, schema: str) -> list[str]:
+        statement = (
+            "SELECT DISTINCT schemaname::text FROM pg_tables WHERE schemaname !~ '^(pg_|information_schema$)' "
+            f"AND schemaname <> {PLACEHOLDER}::text ORDER BY 1"
+        )
+        return [name for (name,) in await self.fetch_rows(statement, schema)]
+
+    async def measure_tables(self, schema: str | None) -> dict[str, int]:
+        """Use the statistics, because `pg_table_size` would wait for locks."""
+        statement = (
+            "SELECT t.relname, (t.relpages::int8 + coalesce(toast.relpages, 0)) * current_setting('block_size')::int8 "
+            "FROM pg_class t LEFT JOIN pg_class toast ON toast.oid = t.reltoastrelid "
+            "WHERE t.relkind = 'r' AND t.relpages > 0 "
+            f"AND t.relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace"
+        )
+        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
+        return {name: size for name, size in rows}  # noqa: C416 -- mypy sees no pair in a row
+
+    async def explain_read_only(self, schema: str | None) -> str:
+        statement = (
+            "SELECT pg_is_in_recovery(), quote_ident(nspname), quote_ident(current_user), "
+            "has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') "
+            f"FROM pg_namespace WHERE nspname = coalesce({PLACEHOLDER}::text, current_schema()::text)"
+        )
+        for is_standby, name, user, may_create in await self.fetch_rows(statement, schema):
+            if is_standby:
+                return "the server is a read-only standby; connect to its primary"
+            if not may_create:
+                grant = f"GRANT USAGE, CREATE ON SCHEMA {name} TO {user}"
+                return f"the user {user} may not create tables in the schema {name}; run `{grant}`"
+        return ""
+
+    async def digest_table(self, table: str, columns: Sequence[str]) -> str:
+        """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
+        row = f"hashtext(ROW({', '.join(columns)})::text)"
+        [[count, total]] = await self.fetch_rows(f"SELECT count(*), sum({row}) FROM {table}")
+        return f"{count} {total}"
+
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        source = self.quote_table(schema, name)
+        [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)
+        if oid is None:
+            return None
+        described = await self.describe_columns(source)  # first, because its lock keeps others from adding a column
+        modifiers = await self.fetch_rows(
+            f"SELECT attname, atttypmod, attnotnull, attndims FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::oid",
+            oid,
+        )
+        known = {column: details for column, *details in modifiers}
+        columns = [_add_catalog_details(column, *known[column.name]) for column in described]
+        indexes = []
+        for names, unique, primary, downwards, collations in await self.fetch_rows(_INDEXES, oid):
+            descending = tuple(itertools.compress(names, downwards))
+            collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
+            not_null = all(known[part][1] for part in names)
+            indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
+        return TableSchema(
+            columns={column.name: column for column in columns},
+            key=next((index.columns for primary, index in indexes if primary), ()),
+            indexes=[index for _, index in indexes],
+            inherited=bool(await self.fetch_rows(_CHILD_TABLES, oid)),
+        )
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        [[version]] = await self.fetch_rows(_TABLE_VERSION, self.quote_table(schema, name))
+        return version and str(version)
+
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
+        async with self._ensure_transaction():
+            with record_messages(self._connection._transport, self._connection._protocol) as messages:  # noqa: SLF001
+                prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
+        attributes = prepared.get_attributes()
+        oids = [attribute.type.oid for attribute in attributes]
+        declarations = await self.fetch_rows(_DECLARATIONS, oids, parse_type_modifiers(messages))
+        if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
+            for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
+                self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
+        return [
+            _declare_column(self._describe_column(attribute.name, attribute.type), declaration)
+            for attribute, (declaration,) in zip(attributes, declarations, strict=True)
+        ]
+
+    async def describe_types(self, columns: Sequence[tuple[str, int, int, int]]) -> list[Column]:
+        """Describe columns by their name, type, modifier and dimensions. A type that no longer exists is text."""
+        known = dict(map(tuple, await self.fetch_rows(_KNOWN_TYPES, [oid for _, oid, _, _ in columns])))
+        types = [(oid, modifier) if oid in known else (TEXT_OID, -1) for _, oid, modifier, _ in columns]
+        declarations = await self.fetch_rows(_DECLARATIONS, *map(list, zip(*types, strict=True))) if types else ()
+        return [
+            _declare_column(Column(name=name), declaration + "[]" * max(0, dimensions - 1))
+            for (name, _, _, dimensions), (declaration,) in zip(columns, declarations, strict=True)
+        ]
+
+    def translate_error(self, error: BaseException) -> CollectError:
+        """Turn an error that has a `sqlstate` into one that names the remedy."""
+        return self._translate_error(error)
+
+    def take_transport(self) -> asyncio.Transport:
+        """Return the driver's transport, for another protocol. Only `close` may be called afterwards."""
+        self._handed_over = True
+        return self._connection._transport  # type: ignore[no-any-return]  # noqa: SLF001 -- the driver cannot stream
+
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
+        return postgresql_types.choose_column(field)
+
+    def restrict_declaration(self, declaration: str) -> str | None:
+        return declaration if postgresql_types.is_built_in(declaration) else None
+
+    async def resolve_declaration(self, declaration: str) -> str | None:
+        if not postgresql_types.is_declaration(declaration):
+            return None
+        if postgresql_types.is_built_in(declaration):
+            return declaration
+        with contextlib.suppress(Permanent):  # it is not the name of a type, or its schema is not ours to use
+            async with self.transaction(), self.savepoint():
+                return declaration if await self.fetch_rows(_TYPE_EXISTS, declaration) else None
+        return None
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        target, actions = self.quote_table(schema, name), []
+        if change.key is not None:
+            actions += [f"DROP CONSTRAINT {key}" for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, target)]
+        for column in change.columns:
+            old, (_, declaration) = table.columns[column.name], column.native or ("", "")
+            if declaration != old.declaration:
+                value = "NULL" if change.empty else f"{old.quoted}::{declaration}"
+                actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
+            if column.nullable != old.nullable:
+                actions.append(f"ALTER {old.quoted} {'DROP' if column.nullable else 'SET'} NOT NULL")
+        actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
+        await self.execute(f"ALTER TABLE {target} {', '.join(actions)}")
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:
+        async with self.transaction():
+            await self.execute(f"LOCK TABLE {table}")
+            yield
+
+    async def is_swappable(self, schema: str | None, name: str) -> bool:
+        return bool(await self.fetch_rows(_IS_SWAPPABLE, self.quote_table(schema, name)))
+
+    async def wait_for_readers(self) -> bool:
+        waiting = None
+        for _ in range(SWAP_POLLS):
+            await self.execute("SELECT pg_stat_clear_snapshot()")
+            rows = await self.fetch_rows(_SNAPSHOTS)
+            if any(is_old for _, is_old in rows):
+                break
+            snapshots = {transaction for transaction, _ in rows}
+            if not (waiting := snapshots if waiting is None else waiting & snapshots):
+                return True
+            await asyncio.sleep(SWAP_WAIT / SWAP_POLLS)
+        return False
+
+    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
+        old, source = self.quote_table(schema, name), self.quote_table(schema, new)
+        if await self.read_table_version(schema, name) is not None and not await self._try_drop_table(schema, name):
+            return False
+        await self.execute(
+            f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self.quote_name(name)}"
+        )
+        for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, old):
+            with contextlib.suppress(Permanent):  # the name is taken
+                async with self.savepoint():
+                    await self.execute(
+                        f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self.quote_name(f'{name}_pkey')}"
+                    )
+        return True
+
+    async def _try_drop_table(self, schema: str | None, name: str) -> bool:
+        """Wait only briefly for the lock, because new readers queue up behind the request."""
+        table = self.quote_table(schema, name)
+        await self.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
+        try:
+            await self.execute(f"LOCK TABLE {table}; SET LOCAL lock_timeout = {math.ceil(self._lock_wait * 1000)}")
+            if await self.is_swappable(schema, name):
+                await self.execute(f"DROP TABLE {table}")
+                return True
+        except Retryable as error:
+            if error.code not in ("busy", "conflict"):
+                raise
+        await self.execute("ROLLBACK TO SAVEPOINT collect_swap")
+        return False
+
+    def fold_case(self, name: str) -> str:
+        return name
+
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
+        source = self.quote_table(schema, name)
+        [[unique]], triggers = await self.fetch_rows(_UNIQUE_COUNT, source), await self.fetch_rows(_TRIGGERS, source)
+        return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
+
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
+        own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
+        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self.quote_table(schema, name))
+
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+        """Give a serial column a sequence of its own, so that staged rows use up no numbers of the table.
+
+        The copy is not partitioned, so a check refuses the rows for which the table has no partition.
+        """
+        source, target = self.quote_table(schema, name), self.quote_table(schema, copy)
+        statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
+        for (column,) in await self.fetch_rows(_SERIALS, source):
+            alter = f"ALTER TABLE {target} ALTER {self.quote_name(column)}"
+            statements += [f"{alter} DROP DEFAULT", f"{alter} ADD GENERATED BY DEFAULT AS IDENTITY"]
+        relaxations = await self.fetch_rows(_RELAXATIONS, source, unchecked)
+        statements += [f"ALTER TABLE {target} {change}" for (change,) in relaxations]
+        [[bounds]] = await self.fetch_rows(_PARTITION_BOUNDS, source)
+        if bounds:
+            statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
+        await self.execute("; ".join(statements))
+
+    async def make_constraints_immediate(self) -> None:
+        await self.execute("SET CONSTRAINTS ALL IMMEDIATE")
+
+    def build_insert_prefix(self, table: str, columns: str) -> str:
+        return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE"
+
+    async def delete_where(self, table: str, where: SqlCondition) -> None:
+        """Delete with ONLY, or the tables that inherit from this one would lose their rows too."""
+        [[ordinary]] = await self.fetch_rows(
+            f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
+        )
+        await super().delete_where(f"ONLY {table}" if ordinary else table, where)
+
+    def _match_value(self, column: Column, value: Any) -> SqlCondition:
+        """Compare texts, because some types have no equality, and others take different values for equal."""
+        if value is None:
+            return super()._match_value(column, value)
+        return SqlCondition(f"{column.quoted}::text = {PLACEHOLDER}::text::{column.declaration}::text", (str(value),))
+
+    async def _delete_found_row(self, table: str, where: SqlCondition, address: Row) -> None:  # noqa: ARG002
+        await self.execute(f"DELETE FROM {table} WHERE tableoid = {PLACEHOLDER} AND ctid = {PLACEHOLDER}", *address)
+
+    @property
+    def _row_address(self) -> str:
+        return "tableoid, ctid"
+
+    async def insert_rows(
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
+    ) -> None:
+        """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
+        if on_conflict and (rows := postgresql_copy.format_few_rows(columns)):
+            into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(columns))
+            await self.execute(f"{into} VALUES {rows} {on_conflict}")
+        else:
+            await self._copy_rows(schema, table, [*columns], postgresql_copy.encode_rows(columns), on_conflict)
+
+    def can_insert_table(self, columns: Sequence[Column], rows: "pa.Table") -> bool:
+        return postgresql_copy.choose_format(columns, rows) is not None
+
+    async def insert_table(
+        self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
+    ) -> None:
+        names = [column.name for column in columns]
+        await self._copy_rows(schema, table, names, postgresql_copy.encode_table(columns, rows), on_conflict)
+
+    def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
+        return NUL in text
+
+    def explain_refusal(self, value: Any) -> str:
+        has_nul = isinstance(value, str) and "\0" in value
+        return "holds a NUL character, which PostgreSQL cannot store" if has_nul else ""
+
+    def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        return postgresql_copy.encode_values(column, values)
+
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
+        return f"{PLACEHOLDER}::text::{column.key_type}", str(value)
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
+        """An array may have any number of dimensions, whatever its declaration says."""
+        return column.type.kind == "list"
+
+    def build_value_check(self, column: Field) -> ValueCheck | None:
+        return build_fraction_check(column) or postgresql_types.build_value_check(
+            column.native[1] if column.native else ""
+        )
+
+    def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
+        return not (isinstance(value, str) and ZERO_DATE.fullmatch(value))
+
+    async def _copy_rows(
+        self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
+    ) -> None:
+        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
+        target, listed = self.quote_table(schema, table), self.quote_columns(names)
+        if on_conflict:
+            schema, table = (
+                None,
+                f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}",
+            )
+            await self.execute(
+                f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
+            )
+        for data, options in parts:
+            async with self._ensure_transaction():
+                await self._connection.copy_to_table(
+                    table, schema_name=schema, columns=names, source=memoryview(data), **options
+                )
+        if on_conflict:
+            into = self.build_insert_prefix(target, listed)
+            await self.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
+
+    def _describe_column(self, name: str, pg_type: Any) -> Column:
+        quoted = select = self.quote_name(name)
+        if pg_type.name in _NATIVE:
+            kind, convert = _NATIVE[pg_type.name]
+        elif pg_type.name in _NATIVE_ARRAYS:
+            kind, convert = "json", None
+        elif pg_type.kind == "array":
+            kind, convert, select = "json", None, f"{select}::text[]"
+        else:
+            kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
+            select += "::text"
+        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
+        compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
+        return Column(
+            name=name,
+            quoted=quoted,
+            select=select,
+            kind=kind,
+            type=compared or self.quote_name(pg_type.schema, pg_type.name),
+            is_large=is_large,
+            max_length=_MAX_INTEGERS.get(pg_type.name),
+            key_type=self.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
+            + "[]" * pg_type.name.endswith("[]"),
+            to_json=convert,
+        )
+
+    @contextlib.asynccontextmanager
+    async def _ensure_transaction(self) -> AsyncIterator[None]:
+        """Run calls of the driver in a transaction, which is begun if there is none.
+
+        Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
+        """
+        async with self.combine_statements(), self.guard_call():
+            yield
+
+    def _abort_connection(self) -> None:
+        if self._connection is not None:
+            self._connection.terminate()
+
+    def _translate_error(self, error: BaseException) -> CollectError:
+        state = getattr(error, "sqlstate", None)
+        if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
+            return build_unreachable_error(self._settings, error)
+        if state == LOCK_TIMEOUT:
+            self._blocked = True
+            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
+        if getattr(error, "server_source_function", None) == row_security.SERVER_FUNCTION:
+            return row_security.build_hidden_rows_error(self.label, str(error).partition("\n")[0])
+        state = state or "08"
+        kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
+        text = str(error).partition("\nDETAIL:")[0] if self.hides_details else str(error)
+        text = strip_query_wrapper(text).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
+        return self._build_error(text, kind, code, remedy)
+
+
+_INDEXES = f"""
+SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
+       array_agg(indoption[place - 1] & 1 = 1 ORDER BY place),
+       array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
+                  WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
+FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
+WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+  AND attrelid = indrelid AND attnum = number
+GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
+_DECLARATIONS = f"""
+WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
+  SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::int4[]) WITH ORDINALITY
+  UNION ALL
+  SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
+         CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END, place,
+         depth + 1, CASE typtype WHEN 'd' THEN suffix ELSE '[]' END
+  FROM resolved JOIN pg_type ON oid = type
+  WHERE typtype = 'd' AND (suffix = '' OR typcategory <> 'A') OR typtype <> 'd' AND typinput = 'array_in'::regproc)
+SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
+"""The declarations for some types and modifiers, with each domain replaced by its base type."""
+_KNOWN_TYPES = f"SELECT oid, true FROM pg_type WHERE oid = ANY({PLACEHOLDER}::oid[])"
+_SNAPSHOTS = f"""
+SELECT virtualxid, xact_start < clock_timestamp() - interval '5 s' FROM pg_stat_activity JOIN pg_locks USING (pid)
+WHERE locktype = 'virtualxid' AND granted AND backend_xmin IS NOT NULL AND datname = current_database()
+  AND usesysid IS NOT NULL AND pid <> pg_backend_pid() AND application_name NOT LIKE '{APPLICATION_NAME}%'"""
+"""The transactions of other programs that hold a snapshot, and whether each is too old to wait for. All users see the
+snapshots, but the age needs pg_read_all_stats."""
+_IS_SWAPPABLE = f"""
+SELECT 1 FROM pg_class AS t, pg_type AS r
+WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_userbyid(relowner) = current_user
+  AND relkind = 'r' AND relpersistence = 'p' AND relreplident = 'd' AND reltablespace = 0 AND reloptions IS NULL
+  AND relacl IS NULL AND typacl IS NULL AND NOT (relrowsecurity OR relforcerowsecurity OR relispartition)
+  AND relam = (SELECT oid FROM pg_am WHERE amname = current_setting('default_table_access_method'))
+  AND NOT EXISTS (SELECT FROM pg_default_acl WHERE defaclrole = relowner AND defaclobjtype = 'r'
+                  AND defaclnamespace IN (0, relnamespace))
+  AND NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON oid = atttypid
+                  WHERE attrelid = t.oid AND attnum > 0 AND (
+                  attacl IS NOT NULL OR attoptions IS NOT NULL OR attstattarget >= 0 OR attstorage <> typstorage
+                  OR attcollation <> typcollation OR typtype = 'd'
+                  OR to_jsonb(pg_attribute) ->> 'attcompression' <> ''))
+  AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND (NOT indisprimary OR NOT indimmediate
+                  OR indisclustered OR indnatts <> indnkeyatts))
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = t.oid
+                  AND (classid, objid) NOT IN (('pg_type'::regclass, reltype), ('pg_class'::regclass, reltoastrelid))
+                  AND (classid, objid) NOT IN (SELECT 'pg_constraint'::regclass, oid FROM pg_constraint
+                                               WHERE conrelid = t.oid AND contype IN ('p', 'n')))
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid IN (reltype, r.typarray)
+                  AND deptype <> 'i')
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = t.oid
+                  AND refclassid IN ('pg_class'::regclass, 'pg_extension'::regclass))
+  AND NOT EXISTS (SELECT FROM pg_description WHERE classoid = 'pg_class'::regclass AND objoid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_seclabel WHERE classoid = 'pg_class'::regclass AND objoid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database())
+  AND NOT EXISTS (SELECT FROM pg_publication_tables WHERE (schemaname, tablename) = (
+                  (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname))"""
+"""Views, foreign keys, indexes, triggers, defaults, checks, policies and statistics all appear in pg_depend."""
+_TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
+_PRIMARY_KEY_NAME = f"""
+SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""
+_TABLE_VERSION = f"""
+SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
+                  ORDER BY attnum)
+FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
+_CHILD_TABLES = f"""
+SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid
+WHERE inhparent = {PLACEHOLDER}::int8::oid AND NOT relispartition"""
+_OPERATORS = f"""
+SELECT typnamespace.nspname, typname, oprnamespace.nspname
+FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft
+JOIN pg_namespace typnamespace ON typnamespace.oid = pg_type.typnamespace
+JOIN pg_namespace oprnamespace ON oprnamespace.oid = pg_operator.oprnamespace
+WHERE oprname = '>' AND oprright = oprleft AND oprleft = ANY({PLACEHOLDER}::oid[])
+  AND NOT pg_operator_is_visible(pg_operator.oid)"""
+_OPEN_TRANSACTIONS = """
+WITH locks AS (SELECT * FROM pg_locks WHERE granted),
+sources AS (SELECT database, relation FROM locks JOIN pg_class ON oid = relation
+            WHERE pid = pg_backend_pid() AND relkind IN ('r', 'p', 'f') AND relnamespace <> 'pg_catalog'::regnamespace),
+others AS (SELECT virtualtransaction, pid,
+                  bool_or(mode = 'RowExclusiveLock' AND (database, relation) IN (SELECT * FROM sources)) AS writes
+           FROM locks WHERE pid IS DISTINCT FROM pg_backend_pid() GROUP BY 1, 2)
+SELECT virtualtransaction, pid, writes IS TRUE, (extract(epoch FROM xact_start) * 1e6)::int8 * 1000,
+       (extract(epoch FROM now()) * 1e6)::int8 * 1000,
+       (SELECT extract(epoch FROM timezone(reset_val, now()) - timezone('UTC', now()))::int8 * 1000000000
+        FROM pg_settings WHERE name = 'TimeZone')
+FROM others LEFT JOIN pg_stat_activity USING (pid)
+WHERE writes OR (datname = current_database() AND backend_type = 'client backend')"""
+
+
+_END_STALLED = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity JOIN pg_locks USING (pid)
+WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::int8 << 32 | objid::int8) = {key} AND database = datid
+  AND usename = session_user AND datname = current_database()
+  AND wait_event_type = 'Client' AND state_change < now() - interval '{seconds} s'"""
+"""Ends the transactions of sinks with the same target that have stalled in the middle of a statement, for example
+during COPY. No timeout of the server applies while it waits for the rest of a statement.
+"""
+_COLUMN_RULES = f"""
+SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'
+FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnum > 0 AND NOT attisdropped"""
+_UNIQUE_COUNT = f"""
+SELECT count(*) FROM pg_index WHERE indrelid = {PLACEHOLDER}::text::regclass AND (indisunique OR indisexclusion)"""
+_TRIGGERS = f"""
+SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+WHERE tgrelid = {PLACEHOLDER}::text::regclass AND tgtype & 7 = 7"""
+"""The code of the triggers that run BEFORE INSERT FOR EACH ROW."""
+_RELAXATIONS = f"""
+WITH chosen AS (SELECT * FROM pg_attribute
+    WHERE attrelid = {PLACEHOLDER}::text::regclass AND attname = ANY({PLACEHOLDER}::text[]))
+SELECT format('DROP CONSTRAINT %I', conname) FROM chosen JOIN pg_constraint
+  ON conrelid = attrelid AND attnum = ANY(conkey) AND contype = 'c'
+UNION SELECT format('ALTER %I DROP NOT NULL', attname) FROM chosen WHERE attidentity = '' AND NOT EXISTS (
+  SELECT FROM pg_constraint WHERE conrelid = attrelid AND attnum = ANY(conkey) AND contype = 'p')"""
+"""The changes that remove CHECK and NOT NULL from some columns of a table."""
+_PARTITION_BOUNDS = f"""
+SELECT string_agg(coalesce(pg_get_partition_constraintdef(relid), 'true'), ' OR ')
+FROM pg_partition_tree({PLACEHOLDER}::text::regclass) WHERE isleaf"""
+"""The condition that a row belongs to some partition. NULL if the table has none."""
+_SERIALS = f"""
+SELECT attname::text FROM pg_attribute JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnotnull AND pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
+  AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
+_FOREIGN_KEYS = f"""
+SELECT fk.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = nullif(other.relnamespace, own.relnamespace)),
+       other.relname::text, child.attname::text, parent.attname::text
+FROM pg_class AS own
+JOIN pg_constraint AS fk ON contype = 'f' AND conparentid = 0 AND {{own}} IN (
+    SELECT own.oid UNION SELECT relid FROM pg_partition_tree(own.oid) UNION SELECT pg_partition_ancestors(own.oid))
+JOIN pg_class AS other ON other.oid = {{other}}
+CROSS JOIN unnest(conkey, confkey) AS pair(referring, referenced)
+JOIN pg_attribute AS child ON child.attrelid = conrelid AND child.attnum = referring
+JOIN pg_attribute AS parent ON parent.attrelid = confrelid AND parent.attnum = referenced
+WHERE own.oid = {PLACEHOLDER}::text::regclass"""
+
+
+def _number_placeholders(statement: str) -> str:
+    """Replace the placeholders of a statement by `$1`, `$2`…"""
+    first, *rest = statement.split(PLACEHOLDER)
+    return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
+
+
+def _declare_column(column: Column, declaration: str) -> Column:
+    value_type = postgresql_types.from_native_type(declaration)
+    return msgspec.structs.replace(column, value_type=value_type, native=(postgresql_types.SYSTEM, declaration))
+
+
+def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensions: int) -> Column:  # noqa: FBT001 -- a row of the catalogue
+    """Add the details that are known for a table's column but not for a query's."""
+    if column.native and dimensions > 1:
+        column = _declare_column(column, column.native[1] + "[]" * (dimensions - 1))
+    if column.kind == "decimal" and modifier >= 0:
+        kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
+        column = msgspec.structs.replace(column, kind=kind, to_json=convert)
+    elif column.kind == "text" and modifier >= 0:
+        column = msgspec.structs.replace(column, max_length=modifier - 4)
+    return msgspec.structs.replace(column, nullable=not not_null)
+
+
+DIALECT = Dialect(
+    schemes=("postgresql", "postgres"),
+    port=5432,
+    case_sensitive=True,
+    create_database=Postgresql,
+    choose_column=postgresql_types.choose_column,
+)

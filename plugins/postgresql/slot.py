@@ -1,0 +1,186 @@
+"""Creates, checks and drops the replication slot and the publication of a task.
+
+The publication lists its tables. `FOR ALL TABLES` would include those without a replica identity, and PostgreSQL would
+then refuse the application's own UPDATE and DELETE on them. A table that becomes unsafe is taken out again: by a
+running task when it reads the catalogue, and otherwise when the node measures the slot.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Sequence
+
+from collect_node.plugin import CollectError, Permanent, Retryable
+from plugins.postgresql.catalog import CatalogTable, read_tables
+from plugins.sql.database import PLACEHOLDER, Database
+
+MIN_VERSION = 130_000
+"""The first version that publishes a partitioned table as one."""
+RELEASE_POLLS, POLL_SECONDS = 100, 0.05
+"""How long to wait for a slot after its reader was told to end."""
+_OPTIONS = "publish_via_partition_root = true"
+
+
+@dataclasses.dataclass(eq=False)
+class ReplicationSlot:
+    """The slot `name` and its `publication`. `owns_publication`: the task creates and changes it, not the user."""
+
+    name: str
+    publication: str
+    owns_publication: bool
+
+    async def list_missing_settings(self, db: Database, tables: Sequence[CatalogTable]) -> list[str]:
+        """Name each setting or privilege that the task lacks, with the statement that provides it."""
+        [[version, level, standby, may_replicate, may_create, user, slots]] = await db.fetch_rows(_SETTINGS, self.name)
+        publication = await db.fetch_rows(_PUBLICATION, self.publication)
+        listed = ", ".join(f"ONLY {table.quoted}" for table in tables if table.is_safe_to_publish)
+        name = "collect" if self.owns_publication else db.quote_name(self.publication)
+        create = f"`CREATE PUBLICATION {name} FOR TABLE {listed or '...'} WITH ({_OPTIONS})`"
+        may_publish = may_create and all(table.is_owned or table.membership is not None for table in tables)
+        checks = {
+            "it needs PostgreSQL 13 or later": version >= MIN_VERSION,
+            "the server is a standby; connect to the primary": not standby,
+            f"wal_level is {level}; run `ALTER SYSTEM SET wal_level = logical`, and restart the server": level
+            == "logical",
+            f"the user may not replicate; run `ALTER ROLE {user} REPLICATION`": may_replicate,
+            "all replication slots are taken; drop one, or raise max_replication_slots and restart": slots,
+            f"the user may not publish the tables; let an administrator run {create}, and set publication = "
+            f'"collect"': not self.owns_publication or publication or may_publish,
+            f"the publication {name} does not exist; run {create}": self.owns_publication or publication,
+            f"the publication {name} omits changes; run `ALTER PUBLICATION {name} SET (publish = 'insert, update, "
+            f"delete, truncate', {_OPTIONS})`": all(
+                complete and (via_root or all(table.kind == "r" for table in tables))
+                for complete, via_root in publication
+            ),
+        }
+        return [text for text, holds in checks.items() if not holds]
+
+    async def list_risks(self, db: Database, *, is_temporary: bool) -> list[str]:
+        """Name the settings with which a slot can harm the source."""
+        [[limit, standbys, publishes_new]] = await db.fetch_rows(_RISKS, self.publication)
+        risks = {
+            "max_slot_wal_keep_size is unlimited, so the slot can fill the server's disk while no node reads it; to "
+            "limit that, run `ALTER SYSTEM SET max_slot_wal_keep_size = '50GB'; SELECT pg_reload_conf()`": limit == "-1"
+            and not is_temporary,
+            "synchronous_standby_names has `*`, so commits of the application may wait for this task; name the "
+            "standbys there": "*" in standbys,
+            f"the publication {self.publication} includes tables that are created later, so UPDATE and DELETE will "
+            "fail on a new table without a primary key; use a publication that lists its tables": publishes_new,
+        }
+        return [text for text, applies in risks.items() if applies]
+
+    async def has_publication(self, db: Database) -> bool:
+        return bool(await db.fetch_rows(_PUBLICATION, self.publication))
+
+    async def create_publication(self, db: Database) -> None:
+        await db.execute(f"CREATE PUBLICATION {db.quote_name(self.publication)} WITH ({_OPTIONS})")
+
+    async def update_publication(self, db: Database, tables: Sequence[CatalogTable]) -> dict[str, str]:
+        """Publish exactly those of the tables that can be followed. Returns the others that are missing, with why."""
+        wanted = [table for table in tables if not table.find_problem()]
+        problems = {}
+        if self.owns_publication:
+            for (table,) in await db.fetch_rows(_OTHER_MEMBERS, self.publication, [table.oid for table in wanted]):
+                await self._try_alter(db, f"DROP TABLE ONLY {table}")
+        for table in (table for table in wanted if table.membership is None):
+            if not (self.owns_publication and table.is_owned):
+                problems[table.name] = self.explain_unpublished(db, table)
+            elif error := await self._try_alter(db, f"ADD TABLE ONLY {table.quoted}"):
+                problems[table.name] = f"it could not be published yet: {error}"
+        return problems
+
+    async def withdraw_unsafe_tables(self, db: Database) -> list[str]:
+        """Remove the tables on which the task's own publication makes statements fail. Returns an alert for each."""
+        if not self.owns_publication:
+            return []
+        alerts = []
+        for schema, names in await db.fetch_rows(_MEMBERS, self.publication):
+            for table in await read_tables(db, schema, names, self.publication):
+                if table.is_safe_to_publish:
+                    continue
+                action = f"DROP TABLE ONLY {table.quoted}"
+                if error := await self._try_alter(db, action):
+                    remedy = f"run `ALTER PUBLICATION {self.publication} {action}`"
+                    alerts.append(f"table {table.name} must leave the publication; {remedy}. The task cannot: {error}")
+                else:
+                    alerts.append(f"table {table.name} is no longer followed: {table.find_problem()}")
+        return alerts
+
+    def explain_unpublished(self, db: Database, table: CatalogTable) -> str:
+        statement = f"ALTER PUBLICATION {db.quote_name(self.publication)} ADD TABLE ONLY {table.quoted}"
+        return f"it is not published; let its owner run `{statement}`"
+
+    async def _try_alter(self, db: Database, action: str) -> CollectError | None:
+        """Wait only briefly for the lock, because the application's DDL queues up behind the request."""
+        try:
+            await db.execute(
+                f"SET LOCAL lock_timeout = 1000; ALTER PUBLICATION {db.quote_name(self.publication)} {action}"
+            )
+        except CollectError as error:
+            if error.code not in ("busy", "conflict", "source-missing", "permission", "query"):
+                raise
+            return error
+        return None
+
+    async def reset_decoder_cache(self, db: Database) -> None:
+        """Make the server forget which tables are published.
+
+        Before the releases of May 2025, it could keep ignoring a table that was added during an open transaction.
+        """
+        if self.owns_publication:
+            await self._try_alter(db, f"SET ({_OPTIONS})")
+
+    async def take_over(self, db: Database) -> int | None:
+        """End the slot's reader, which may be a frozen node. Returns the confirmed position; None if
+        there is no slot.
+        """
+        for _ in range(RELEASE_POLLS):
+            if not (rows := await db.fetch_rows(_SLOT, self.name)):
+                return None
+            [[confirmed, status, reader]] = rows
+            if reader is not None:
+                with contextlib.suppress(Permanent):  # it is the session of another user
+                    await db.execute(f"SELECT pg_terminate_backend({reader})")
+                await asyncio.sleep(POLL_SECONDS)
+            elif status == "lost":
+                await db.execute(f"SELECT pg_drop_replication_slot({PLACEHOLDER})", self.name)
+            else:
+                return int(confirmed)
+        raise Retryable(f"{db.label}: another session is reading the replication slot {self.name}", code="busy")
+
+    async def drop(self, db: Database) -> None:
+        """Drop the slot and the task's own publication, if they exist."""
+        if await self.take_over(db) is not None:
+            await db.execute(f"SELECT pg_drop_replication_slot({PLACEHOLDER})", self.name)
+        if self.owns_publication:
+            await db.execute(f"DROP PUBLICATION IF EXISTS {db.quote_name(self.publication)}")
+
+
+_SETTINGS = f"""
+SELECT current_setting('server_version_num')::int, current_setting('wal_level'), pg_is_in_recovery(),
+       rolsuper OR rolreplication OR EXISTS (
+         SELECT FROM pg_roles WHERE rolname = 'rds_replication' AND pg_has_role(oid, 'USAGE')),
+       has_database_privilege(current_database(), 'CREATE'), quote_ident(rolname),
+       (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> {PLACEHOLDER}::text)
+         < current_setting('max_replication_slots')::int
+FROM pg_roles WHERE rolname = current_user"""
+_RISKS = f"""
+SELECT current_setting('max_slot_wal_keep_size'), current_setting('synchronous_standby_names'), EXISTS (
+  SELECT FROM pg_publication WHERE pubname = {PLACEHOLDER}::text AND (puballtables OR EXISTS (
+    SELECT FROM pg_depend WHERE refclassid = pg_publication.tableoid AND refobjid = pg_publication.oid
+       AND classid = to_regclass('pg_catalog.pg_publication_namespace'))))"""
+_MEMBERS = f"""
+SELECT nspname::text, array_agg(relname::text)
+FROM pg_publication JOIN pg_publication_rel ON pg_publication.oid = prpubid
+JOIN pg_class ON pg_class.oid = prrelid JOIN pg_namespace ON pg_namespace.oid = relnamespace
+WHERE pubname = {PLACEHOLDER}::text GROUP BY 1"""
+_PUBLICATION = f"""
+SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate, pubviaroot FROM pg_publication
+WHERE pubname = {PLACEHOLDER}::text"""
+_OTHER_MEMBERS = f"""
+SELECT prrelid::regclass::text FROM pg_publication_rel JOIN pg_publication ON pg_publication.oid = prpubid
+WHERE pubname = {PLACEHOLDER}::text AND prrelid <> ALL({PLACEHOLDER}::oid[])"""
+_SLOT = f"""
+SELECT confirmed_flush_lsn - '0/0', wal_status, active_pid FROM pg_replication_slots
+WHERE slot_name = {PLACEHOLDER}::text AND database = current_database() AND plugin = 'pgoutput'"""

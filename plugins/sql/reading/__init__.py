@@ -1,0 +1,19 @@
+"""Reads tables, views and queries of SQL databases.
+
+    source           the plugin `sql`
+    change_source    loads the tables of a source that follows a log
+    relation         describes a table, a view or a query
+    side_effects     makes sure that a query changes nothing
+    probing          finds the columns whose values need another type than the declared one
+    shards           cuts a relation into ranges of its key
+    scan, keyset     read a range page by page, in the order of its key
+    keyless_scan     reads a relation that has no key
+    key_lookup       reads the rows that have given keys, for `collect diff`
+    row_filter       leaves out the rows that a range or a cursor does not select
+    cursor_boundary  finds the upper bound of an incremental run, and the rows at that bound
+    horizon          keeps the cursor below the values that open transactions may still commit
+    snapshot         takes and holds the snapshot of a full run
+    batches          turns pages into batches
+
+May import `plugins.sql`, but not `plugins.sql.writing` or a dialect.
+"""

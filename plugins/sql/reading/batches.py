@@ -1,0 +1,76 @@
+"""Turns the rows of a shard into batches: columns where the sinks take them and all values are plain, else records."""
+
+import contextlib
+from collections.abc import AsyncGenerator
+
+import msgspec
+
+from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
+from collect_node.plugin.exact_json import to_json
+from plugins.sql.database import Database, RowPage
+from plugins.sql.reading import scan
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.row_filter import FilterResult, RowFilter
+from plugins.sql.reading.scan import KeysetScan
+from plugins.sql.reading.shards import prepare_scan
+
+SIZE_SAMPLE_RECORDS = 20
+"""Records sampled to estimate the size of a batch."""
+
+
+class BatchReader(msgspec.Struct, frozen=True):
+    """Reads shards of a relation. `guard_page`: see `KeysetScan`; by default each page is a transaction."""
+
+    db: Database
+    relation: Relation
+    stream: str
+    schema: Schema
+    guard_page: scan.PageGuard | None = None
+
+    async def read_batches(self, context: CollectContext, *, single_page: bool = False) -> AsyncGenerator[Batch, None]:
+        """Yield the batches of a shard. If it selects rows, a batch may have no records and only move the position."""
+        rows, end, row_filter = prepare_scan(self.db, self.relation, context)
+        rows.guard_page, rows.single_page = self.guard_page or rows.guard_page, single_page
+        position, max_bytes = context.resume, context.batch_bytes if context.accepts_columns else 0
+        low = context.shard.start if position is None else position
+        async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:
+            async for page, last in slices:
+                batch = Batch(self.stream, [], position, last, schema=self.schema)
+                if not (context.accepts_columns and _fill_columns(batch, rows, page, row_filter)):
+                    records, rejected = rows.convert_page(page)
+                    filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
+                    batch.records, batch.rejected = filtered.records, [*rejected, *filtered.rejected]
+                    batch.dropped, batch.max_cursor = filtered.dropped, filtered.max_cursor
+                    batch.bytes = estimate_bytes(records)
+                yield batch
+                position = last
+        if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
+            yield Batch(self.stream, [], None, None, schema=self.schema)
+
+
+def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> bool:
+    """Give the batch its rows as columns. Returns False if they need a closer look, or are too few to gain by it."""
+    if len(page.rows) < scan.FIRST_ROWS or (row_filter is not None and not row_filter.keeps_usable_values):
+        return False
+    from plugins.sql import arrow_pages
+
+    if (table := arrow_pages.build_table(page.rows, [*rows.columns.values()])) is None:
+        return False
+    if row_filter is not None:  # all values are usable if the lowest and the highest are
+        extremes = arrow_pages.find_extreme_rows(table[row_filter.field])
+        records, _ = rows.convert_page(RowPage([page.rows[index] for index in extremes]))
+        values = [record[row_filter.field] for record in records]
+        if not values or not all(map(row_filter.should_collect_row, values)):
+            return False
+        limited = row_filter.filter_records(records).max_cursor
+        batch.max_cursor = values[-1] if limited is None else limited
+    batch.records, batch.bytes = Columns(table), table.nbytes
+    return True
+
+
+def estimate_bytes(records: list[Record]) -> int:
+    """Estimate the size of the records as JSON, from a sample."""
+    if not records:
+        return 0
+    sample = records[:: -(-len(records) // SIZE_SAMPLE_RECORDS)]
+    return len(to_json(sample)) * len(records) // len(sample)

@@ -1,0 +1,263 @@
+"""What the sources for the logs of SQL databases share: their options, and reading the rows of their tables."""
+
+import contextlib
+import itertools
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from typing import Annotated, Any, TypeVar
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Columns,
+    Permanent,
+    PluginContext,
+    Record,
+    Schema,
+    Stream,
+)
+from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
+from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from collect_node.plugin.values import to_json_value
+from plugins.changes.loads import MAX_READERS
+from plugins.changes.log import TablePage
+from plugins.changes.source import ChangeSource
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, RowPage, match_keys
+from plugins.sql.reading import relation, scan
+from plugins.sql.reading.batches import estimate_bytes
+from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
+from plugins.sql.reading.keyless_scan import SnapshotScan
+from plugins.sql.reading.probing import probe_fields
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.scan import KeysetScan
+from plugins.sql.reading.shards import has_irregular_key, plan_shards
+
+KEYS_PER_STATEMENT = 200
+"""Rows that `fetch_rows` reads at once."""
+
+
+class SqlChangesOptions(SqlOptions):
+    """What to follow."""
+
+    table: Annotated[str, about("A single table. By default all tables.", "orders")] = ""
+    tables: Annotated[
+        list[str], about("Only these tables. Wildcards are allowed.", ["orders", "customers", "sales_*"])
+    ] = []
+    exclude: Annotated[list[str], about("Tables to leave out. Wildcards are allowed.", ["audit_*"])] = []
+    schema: Annotated[
+        str | None,
+        about("The schema of the tables (in MySQL, a database). By default that of the connection.", "public"),
+    ] = None
+    initial_snapshot: Annotated[
+        bool, about("Whether the first run begins with the existing rows.", False), formerly("existing")
+    ] = True
+    idle_timeout: Idle = 5.0
+    stream: Annotated[str, about("A label for the records of `table`. By default its name.", "orders")] = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for option in ("tables", "exclude") if self.table else ():
+            if getattr(self, option):
+                raise InvalidOption(option, "cannot be used with table", remedy="remove one of them")
+        if self.stream and not self.table:
+            raise InvalidOption("stream", "would give all tables one name", remedy="remove it, or set table")
+
+
+OptionsT = TypeVar("OptionsT", bound=SqlChangesOptions)
+
+
+class SqlChangeSource(ChangeSource[OptionsT]):
+    """Reads the tables of a database whose log a subclass follows."""
+
+    declares_fields = True
+    stream_options = ("stream", "table")
+    operational_options = OPERATIONAL_OPTIONS | {"idle_timeout"}
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._idle: list[Database] = []
+        self._relations: dict[str, Relation] = {}
+        """Table -> its description for the current load."""
+        self._snapshots: dict[str, AsyncGenerator[TablePage, None]] = {}
+        """A table without a key -> its remaining pages."""
+        self._task = ""
+
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        self._task = context.request.task
+        return super().collect(context)
+
+    @property
+    def only_table(self) -> str:
+        return self.options.table
+
+    @contextlib.asynccontextmanager
+    async def borrow_connection(self) -> AsyncIterator[Any]:
+        """Yield a connection that nothing else uses during the block."""
+        db = self._idle.pop() if self._idle else await connect_database(self.context, pooled=False)
+        try:
+            yield db
+        finally:
+            if db.is_reusable:
+                self._idle.append(db)
+            else:
+                await db.close()
+
+    async def shutdown(self) -> None:
+        while self._snapshots:
+            await self._snapshots.popitem()[1].aclose()
+        while self._idle:
+            await self._idle.pop().close()
+
+    async def list_table_names(self, db: Database) -> list[str]:
+        """List the tables that the options select, without those that the task's own sink has created beside them."""
+        if self.options.table:
+            return [self.options.table]
+        names, own = await db.list_tables(self.options.schema), set[str]()
+        if self._task and STATE_TABLE_LIST in names:
+            written = (
+                f"SELECT name FROM {db.quote_table(self.options.schema, STATE_TABLE_LIST)} WHERE task = {PLACEHOLDER}"  # noqa: S608
+            )
+            with contextlib.suppress(Permanent):  # they belong to another user
+                own = {name for (name,) in await db.fetch_rows(written, self._task)}
+        return [name for name in names if self.selects_table(name) and name not in own]
+
+    async def list_all_streams(self) -> list[str]:
+        async with self.borrow_connection() as db:
+            return [*await db.list_tables(self.options.schema)]
+
+    async def require_named_tables(self, db: Database) -> None:
+        """Raise Permanent if the options name a table that does not exist."""
+        plain = [name for name in self.options.tables if not any(character in name for character in "*?[")]
+        for name in [self.options.table] if self.options.table else plain:
+            await self.describe_relation(db, name)
+
+    async def discover(self) -> list[Stream]:
+        async with self.borrow_connection() as db:
+            names = await self.list_table_names(db)
+            return [Stream(name=name, schema=(await self.describe_relation(db, name)).schema) for name in names]
+
+    async def describe_relation(self, db: Database, table: str) -> Relation:
+        """Describe a table with the columns and the key that its changes have."""
+        return await relation.describe_table(db, self.options.schema, table, (), children=False)
+
+    async def prepare_load(self, table: str) -> list[Any]:
+        """A range is the pair of positions between which it lies."""
+        self._relations.pop(table, None)
+        if (pages := self._snapshots.pop(table, None)) is not None:
+            await pages.aclose()
+        async with self.borrow_connection() as db:
+            described = await self._get_relation(db, table)
+            await has_irregular_key(db, described)  # refuses a key that cannot be sorted
+            plans = await plan_shards(db, described, CollectRequest(task="", run="", hints={"shards": MAX_READERS}))
+        return [*map(list, itertools.pairwise([None, *(plan.end for plan in plans[:-1]), None]))]
+
+    async def _get_relation(self, db: Database, table: str) -> Relation:
+        if table not in self._relations:
+            described = _require_free_names(await self.describe_relation(db, table))
+            if not self.context.legacy:
+                probed = await probe_fields(db, described)
+                described = described.read_exactly(db, probed, self.context.count_changed_values, typed=False)
+            self._relations[table] = described.adapt_order(irregular=False, index_order=True)
+        return self._relations[table]
+
+    async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
+        if table not in self._snapshots:
+            async with self.borrow_connection() as db:
+                described = await self._get_relation(db, table)
+                if not (context.changes.mirrors or self.context.legacy):
+                    _require_free_names(described, (TABLE, SEQUENCE))
+                if not described.keyless:
+                    rows, size = (
+                        KeysetScan(db, described, described.order),
+                        context.batch_bytes * context.accepts_columns,
+                    )
+                    page, following = await rows.read_page(part[0], part[1], context.batch_records, size)
+                    rest = None if following is None else [following, part[1]]
+                    return self._convert_page(described, rows, page, context)._replace(rest=rest)
+            self._snapshots[table] = self._read_snapshot(table, described, context)
+        if (result := await anext(self._snapshots[table])).rest is None:
+            await self._snapshots.pop(table).aclose()
+        return result
+
+    async def read_rows(
+        self, stream: str, selection: RowSelection, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        async with self.borrow_connection() as db:
+            table, label = await self._get_relation(db, stream), self.options.stream or stream
+            reader = read_selection(
+                db, table, selection, context, Batch(label, [], None, None, schema=self.build_schema(table))
+            )
+            async with contextlib.aclosing(reader) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def split_rows(self, stream: str, count: int) -> list[int]:
+        async with self.borrow_connection() as db:
+            return await split_integer_key(db, await self.describe_relation(db, stream), count)
+
+    async def count_rows(self, stream: str) -> int:
+        async with self.borrow_connection() as db:
+            return await count_rows(db, await self._get_relation(db, stream))
+
+    async def _read_snapshot(
+        self, table: str, described: Relation, context: CollectContext
+    ) -> AsyncGenerator[TablePage, None]:
+        async with self.borrow_connection() as db, db.transaction(read_only=True):
+            await self.begin_snapshot(db, table)
+            rows = SnapshotScan(db, described, described.order)
+            async with contextlib.aclosing(rows.read_slices(None, None, context.batch_records)) as slices:
+                async for page, following in slices:
+                    yield self._convert_page(described, rows, page, context)._replace(rest=following)
+        yield self._convert_page(described, rows, RowPage([]), context)
+
+    async def begin_snapshot(self, db: Any, table: str) -> None:  # noqa: ARG002 -- for others
+        """Give the open transaction one snapshot, and leave the changes that it contains out of the log
+        of the table.
+        """
+        raise Permanent(f"table {table} has no primary key, so its changes cannot be followed", code="key")
+
+    def _convert_page(self, described: Relation, rows: KeysetScan, page: RowPage, context: CollectContext) -> TablePage:
+        schema = self.build_schema(described)
+        if context.accepts_columns and len(page.rows) > scan.FIRST_ROWS:
+            from plugins.sql import arrow_pages
+
+            if (table := arrow_pages.build_table(page.rows, [*rows.columns.values()])) is not None:
+                return TablePage(Columns(table), schema, bytes=table.nbytes)
+        records, rejected = rows.convert_page(page)
+        return TablePage(records, schema, bytes=estimate_bytes(records), rejected=rejected)
+
+    def build_schema(self, described: Relation) -> Schema:
+        return replace(described.legacy_schema, key=described.primary_key) if self.context.legacy else described.schema
+
+    async def read_schema(self, table: str) -> Schema:
+        async with self.borrow_connection() as db:
+            return self.build_schema(_require_free_names(await self.describe_relation(db, table)))
+
+    async def fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
+        rows: dict[str, Record] = {}
+        async with self.borrow_connection() as db:
+            described = await self.describe_relation(db, table)
+            if not self.context.legacy:
+                described = described.read_exactly(db, Schema(), self.context.count_changed_values, typed=False)
+            wanted = [[record[column.name] for column in described.key] for record in keys]
+            for start in range(0, len(wanted), KEYS_PER_STATEMENT):
+                where = match_keys(db, described.key, wanted[start : start + KEYS_PER_STATEMENT])
+                async for chunk in KeysetScan(db, described, described.order, [where]).read_chunks(None, None, 1000):
+                    rows |= {_format_key([row[column.name] for column in described.key]): row for row in chunk.records}
+        return [rows.get(_format_key(key)) for key in wanted]
+
+
+def _require_free_names(described: Relation, names: Sequence[str] = CHANGE_FIELDS) -> Relation:
+    """Raise Permanent if a column has the name of a field that describes a change."""
+    if taken := [name for name in names if name in described.columns]:
+        problem = f"its column {taken[0]} has the name of a field that the task adds to each change"
+        raise Permanent(f"{problem}; rename the column, or exclude the table", code="column")
+    return described
+
+
+def _format_key(key: Sequence[Any]) -> str:
+    return repr([*map(to_json_value, key)])

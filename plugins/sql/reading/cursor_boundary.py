@@ -1,0 +1,108 @@
+"""Finds the upper bound of an incremental run, and the rows at its boundary. `plugins.boundary` explains their use.
+
+The bound is the highest cursor value that the plan has seen. A row with a higher value was written after that, and
+belongs to the next run. If this run took it, the cursor would pass rows that were written earlier into a part of the
+table that the run had already read.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan, Since, ordering
+from plugins import boundary
+from plugins.boundary import BoundaryRows, KeyGroup, KeyList
+from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
+from plugins.sql.reading.keyset import Keyset
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.row_filter import (
+    RowFilter,
+    ShardSpan,
+    build_comparison,
+    is_natively_ordered,
+    is_usable_time,
+    where_not_null,
+    where_null_cursor,
+)
+from plugins.sql.reading.scan import KeysetScan
+
+
+async def find_max_value(db: Database, relation: Relation, request: CollectRequest, since: Since, max_time: str) -> Any:
+    """Return the highest usable value of the cursor field, or None. Times from `max_time` on are not usable."""
+    column = relation.get_column(since.field)
+    if is_natively_ordered(column):
+        timed = column.kind in TIME_KINDS
+        usable = build_comparison(db, column, "<", max_time) if timed else where_not_null(column)
+        key = replace(db.build_sort_key(column), select=column.select, decode=column.to_json)
+        value = await KeysetScan(db, relation, [key], [usable]).find_edge_position(last=True)
+        if value is None or (timed and not is_usable_time(value, max_time)):
+            return None
+        if ordering.get_domain(value) in (None, ordering.STRING):
+            raise Permanent(
+                f"{relation.name}: the highest value of {column.name!r} is {value!r}, which cannot be a cursor; "
+                "correct these rows, or leave them out with a query",
+                code="field",
+            )
+        return value
+    row_filter, tracker = _make_filter(request, max_time, None), ordering.MaxValue()
+    async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
+        tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect_row(value) is not None)
+    return tracker.to_cursor(text=ordering.is_text_cursor(since.value))
+
+
+async def find_boundary_rows(
+    db: Database, relation: Relation, request: CollectRequest, result: BoundaryRows, max_time: str
+) -> None:
+    """Fill `result` with the keys of the rows at the cursor, at the upper bound, and without a usable value."""
+    assert request.since is not None
+    column, cursor, bound = relation.get_column(request.since.field), request.since.value, result.bound_group.value
+
+    async def find_keys(group: KeyGroup) -> KeyList:
+        scan = KeysetScan(db, relation, relation.order, [_where_in_group(db, column, group, max_time)])
+        keys = await scan.list_positions(boundary.MAX_KEYS + 1)
+        return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count_rows())
+
+    if native := is_natively_ordered(column):
+        result.null_cursor = await find_keys(KeyGroup(None, None))
+    if native and not result.has_overlap:
+        result.at_bound = KeyList() if bound is None else await find_keys(result.bound_group)
+        same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)
+        result.at_cursor = replace(result.at_bound) if same else await find_keys(result.cursor_group)
+        return
+    where = [join_or(_where_in_group(db, column, group, max_time) for group in result.groups)] if native else []
+    row_filter = _make_filter(request, max_time, bound)
+    async for rows in KeysetScan(db, relation.select_column(column), relation.order, where).read_column(column):
+        for value, key in rows:
+            if not native and row_filter.should_collect_row(value) is None:
+                result.null_cursor.add(key)
+            else:
+                result.add_row(key, value)
+
+
+def narrow_to_group(
+    db: Database, relation: Relation, column: Column, group: KeyGroup, max_time: str
+) -> Sequence[SqlCondition]:
+    """Return conditions that spare the database rows outside the group. The reader still has to check each row."""
+    conditions = [_where_in_group(db, column, group, max_time)] if is_natively_ordered(column) else []
+    if isinstance(group.keys, list) and group.low is None:
+        keyset = Keyset(db, [replace(key, descending=False) for key in relation.order])
+        ranges = (
+            keyset.where_at(first) if first == last else join_and([keyset.where_from(first), keyset.where_up_to(last)])
+            for first, last in group.keys
+        )
+        conditions.append(join_or(ranges))
+    return conditions
+
+
+def _where_in_group(db: Database, column: Column, group: KeyGroup, max_time: str) -> SqlCondition:
+    """Select the rows with the cursor values of the group."""
+    if group.value is None:
+        return where_null_cursor(db, column, max_time)
+    ends = ((">=", group.first_value), ("<=", group.value))
+    return join_and([build_comparison(db, column, operator, value) for operator, value in ends])
+
+
+def _make_filter(request: CollectRequest, max_time: str, bound: Any) -> RowFilter:
+    context = CollectContext(request=request, shard=ShardPlan(key=""))
+    return RowFilter(context, None, ShardSpan(until=bound, max_time=max_time))

@@ -1,0 +1,288 @@
+"""Reads the rows of a relation in the order of some columns, page by page.
+
+A position is the key of the last row that was read; see `keyset`. Each page is a short read-only transaction, unless
+`guard_page` puts it into a snapshot. So a slow sink keeps no table locked, and a read resumes after any row. The next
+page is fetched while the sinks store this one.
+
+A page of columns is sized by bytes. Its first rows show how wide the rows are, and so how many fit. Its end thus
+depends only on where it begins, and a shard that is read again gives the same batches.
+
+If rows may share a position, which happens in queries and views, a page ends where the position changes.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import asyncio
+import contextlib
+import functools
+import sys
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from itertools import repeat
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Permanent, Position, Record, Rejected
+from collect_node.plugin.values import to_json_value
+from plugins.sql.database import Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
+from plugins.sql.reading.keyset import Keyset
+from plugins.sql.reading.relation import Relation
+
+PAGE_ROWS = 5000
+"""Rows of a page. More would save little time, and cost memory twice: a second page is on its way."""
+MAX_PAGE_BYTES = 4 << 20
+"""Bytes of the large values in a page. If there are more, the page ends earlier."""
+FIRST_ROWS = 32
+"""The rows by which the size of a page is estimated."""
+MAX_TIED_PAGES = 16
+"""Rows that share a position cannot be split over pages. Together they may be this many times `MAX_PAGE_BYTES`."""
+PageGuard = Callable[[], contextlib.AbstractAsyncContextManager[None]]
+"""Surrounds each statement of a scan, and gives it its transaction."""
+
+
+async def has_row(db: Database, relation: Relation, condition: SqlCondition) -> bool:
+    """Check whether any row matches the condition."""
+    statement = f"SELECT 1 FROM {relation.source} WHERE {condition.text} LIMIT 1"
+    async with db.transaction(read_only=True):
+        return bool(await db.fetch_rows(statement, *condition.values))
+
+
+class SeveralPages(Exception):
+    """The rows of a scan with `single_page` do not fit into one statement. None of them was returned."""
+
+
+class RowChunk(msgspec.Struct):
+    """Rows that were read. `end`: the position after them."""
+
+    records: list[Record]
+    end: Position
+    rejected: Sequence[Rejected] = ()
+
+
+class KeysetScan:
+    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row.
+
+    `is_dense`: few rows between two positions fail `where`, so reading them in the order of the primary key is best.
+    """
+
+    def __init__(
+        self,
+        db: Database,
+        relation: Relation,
+        order: Sequence[SortKey],
+        where: Sequence[SqlCondition] = (),
+        keep: Callable[[Position, Row], bool] | None = None,
+    ) -> None:
+        self._db = db
+        self._relation = relation
+        self._keyset = Keyset(db, order)
+        self._where = where
+        self._keep = keep
+        self.guard_page: PageGuard = functools.partial(db.transaction, read_only=True)
+        self.single_page = False
+        self.is_dense = not where
+        self._has_index = relation.is_ordered_by_primary_key and order == relation.order
+        self.columns = relation.columns
+        columns = [*relation.columns.values()]
+        self._names = [column.name for column in columns]
+        self._converters = [(column.name, column.to_json) for column in columns if column.to_json is not None]
+        self._large_columns = [index for index, column in enumerate(columns) if column.is_large]
+        selected = self._list_selected()
+        self._select = ", ".join(selected)
+        self._key_offsets = [selected.index(key.select) for key in order if key.select in selected]
+        self._driver_kinds = [column.driver_kind for column in columns] + [""] * (len(selected) - len(columns))
+
+    def _list_selected(self) -> list[str]:
+        selected = [column.select for column in self.columns.values()]
+        return selected + [key.select for key in self._keyset.keys if key.select not in selected]
+
+    async def read_chunks(self, low: Position, end: Position, max_records: int) -> AsyncIterator[RowChunk]:
+        """Yield the rows with `low < position <= end`, in chunks of about `max_records`."""
+        async with contextlib.aclosing(self.read_slices(low, end, max_records)) as slices:
+            async for page, last in slices:
+                records, rejected = self.convert_page(page)
+                yield RowChunk(records, last, rejected)
+
+    async def read_slices(
+        self, low: Position, end: Position, max_records: int, max_bytes: int = 0
+    ) -> AsyncGenerator[tuple[RowPage, Position], None]:
+        """Yield the rows of `read_chunks` as the database has sent them, each time with the position after them.
+
+        With `max_bytes`, pages are of about that size, and the database may send them as columns.
+        """
+        count = max_records if self._relation.keyless and self._keep is None else max(max_records, PAGE_ROWS)
+        async with contextlib.aclosing(self._read_pages(low, end, count, min(max_bytes, MAX_PAGE_BYTES))) as pages:
+            async for page in pages:
+                size = max_records if self._relation.unique else len(page.rows)
+                for start in range(0, len(page.rows), size):
+                    rows = page.rows[start : start + size]
+                    yield page._replace(rows=rows), self._get_end(rows)
+
+    async def read_page(self, low: Position, end: Position, count: int, max_bytes: int) -> tuple[RowPage, Position]:
+        """Read one page of `read_slices`, and nothing ahead. Also return the position after it; None at the end."""
+        if max_bytes:
+            return await self._read_sized_page(low, end, count, min(max_bytes, MAX_PAGE_BYTES))
+        return await self._read_page(low, end, count)
+
+    async def read_column(self, column: Column) -> AsyncIterator[list[tuple[Any, Position]]]:
+        """Yield the value of a column and the position for all rows, page by page."""
+        read = self._stream_pages() if self._relation.keyless else self._read_pages(None, None, PAGE_ROWS)
+        async with contextlib.aclosing(read) as pages:
+            async for page in pages:
+                rows = [*map(_replace_row_surrogates, page.rows)] if page.has_invalid_text else page.rows
+                values = (record[column.name] for record in self._to_records(rows, page))
+                yield [*zip(values, map(self._get_position, page.rows), strict=True)]
+
+    async def list_positions(self, limit: int) -> list[Position]:
+        """Return the positions of the first `limit` rows."""
+        return await self._fetch_positions(None, None, f"{self._keyset.build_order_by()} LIMIT {limit}")
+
+    async def find_edge_position(self, *, last: bool) -> Position:
+        """Return the position of the first or the last row, or None if there are no rows."""
+        positions = await self._fetch_positions(None, None, f"{self._keyset.build_order_by(reverse=last)} LIMIT 1")
+        return positions[0] if positions else None
+
+    async def count_rows(self) -> int:
+        page = await self._run_select("count(*)", join_and(self._where), "")
+        return int(page.rows[0][0])
+
+    async def _stream_pages(self) -> AsyncGenerator[RowPage, None]:
+        """Read all rows in any order. No index has the order of a keyless relation, so each page would sort it."""
+        where = join_and(self._where)
+        statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
+        async with self._db.transaction(read_only=True), self._db.open_cursor(statement, where.values) as fetch:
+            while (page := await fetch(PAGE_ROWS)).rows:
+                yield page
+
+    async def _read_pages(
+        self, low: Position, end: Position, count: int, max_bytes: int = 0
+    ) -> AsyncGenerator[RowPage, None]:
+        read = functools.partial(self._read_sized_page, max_bytes=max_bytes) if max_bytes else self._read_page
+        prefetch = asyncio.ensure_future(read(low, end, count))
+        try:
+            while True:
+                page, following = await prefetch
+                if following is not None and self.single_page:
+                    raise SeveralPages
+                if following is not None:
+                    prefetch = asyncio.ensure_future(read(following, end, count))
+                if page.rows:
+                    yield page
+                if following is None:
+                    return
+        finally:
+            prefetch.cancel()
+            await asyncio.gather(prefetch, return_exceptions=True)
+
+    async def _read_sized_page(
+        self, low: Position, end: Position, count: int, max_bytes: int
+    ) -> tuple[RowPage, Position]:
+        first, following = await self._read_page(low, end, min(count, FIRST_ROWS))
+        if following is None or not first.rows:
+            return first, following
+        size = sum(len(value) if isinstance(value, str | bytes) else 8 for row in first.rows for value in row)
+        fitting = max_bytes * len(first.rows) // (size + len(first.rows))
+        if fitting < 2 * len(first.rows):
+            return first, following
+        return await self._read_page(low, end, min(count, fitting), bulk=True)
+
+    async def _read_page(
+        self, low: Position, end: Position, count: int, *, bulk: bool = False
+    ) -> tuple[RowPage, Position]:
+        """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
+        order, max_bytes = self._keyset.build_order_by(), MAX_PAGE_BYTES * (2 if bulk else 1)  # an estimate may be low
+        if self._relation.unique:
+            where, suffix = self._where_between(low, end), f"ORDER BY {order} LIMIT {count}"
+            is_long = bulk or (low is not None and count > FIRST_ROWS)
+            page = await self._run_select(self._select, where, suffix, max_bytes, bulk=bulk, is_long=is_long)
+            return page, self._get_position(page.rows[-1]) if page.truncated or len(page.rows) == count else None
+        while True:
+            following = next(iter(await self._fetch_positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None)
+            size = max_bytes if count > 1 else MAX_PAGE_BYTES * MAX_TIED_PAGES
+            where = self._where_between(low, end if following is None else following)
+            page = await self._run_select(self._select, where, f"ORDER BY {order}", size, bulk=bulk)
+            if not page.truncated:
+                return page, following
+            if count == 1:
+                raise Permanent(
+                    f"{self._relation.name}: the rows of one key are larger than {size} bytes; choose another key",
+                    code="refused",
+                )
+            count = -(-count // 10)
+
+    async def _fetch_positions(self, low: Position, end: Position, order: str) -> list[Position]:
+        select = ", ".join(key.select for key in self._keyset.keys)
+        page = await self._run_select(select, self._where_between(low, end), f"ORDER BY {order}")
+        return [*map(self._keyset.to_position, page.rows)]
+
+    async def _run_select(
+        self,
+        select: str,
+        where: SqlCondition,
+        suffix: str,
+        max_bytes: int = 0,
+        *,
+        bulk: bool = False,
+        is_long: bool = False,
+    ) -> RowPage:
+        """Run one statement in a transaction of its own. Cutting a page short may cost MySQL its connection, and a
+        second statement would then no longer be read-only. `is_long`: the scan is known to have many rows.
+        """
+        statement = f"SELECT {select} FROM {self._relation.source} WHERE {where.text} {suffix}"
+        large_columns, limit = (self._large_columns, max_bytes) if max_bytes else ((), sys.maxsize)
+        async with self.guard_page():
+            if is_long and self.is_dense and self._has_index:
+                await self._db.prefer_index_order()
+            page = await self._db.copy_page(statement, where.values, self._driver_kinds, limit) if bulk else None
+            return page or await self._db.fetch_page(statement, where.values, large_columns, limit)
+
+    def _where_between(self, low: Position, end: Position) -> SqlCondition:
+        parts = [*self._where]
+        if low is not None:
+            parts.append(self._keyset.where_after(low))
+        if end is not None:
+            parts.append(self._keyset.where_up_to(end))
+        return join_and(parts)
+
+    def convert_page(self, page: RowPage) -> tuple[list[Record], list[Rejected]]:
+        """Return the records of the rows that the scan keeps, and the rows that cannot be read."""
+        rows = page.rows
+        if self._keep is not None:
+            rows = [row for row in rows if self._keep(self._get_position(row), row)]
+        if not page.has_invalid_text:
+            return self._to_records(rows, page), []
+        valid = [row for row in rows if not _has_invalid_text(row)]
+        rejected = [
+            Rejected(raw=record, reason=f"{self._relation.name}: not utf-8 text", code="encoding")
+            for record in self._to_records(
+                [_replace_row_surrogates(row) for row in rows if _has_invalid_text(row)], page
+            )
+        ]
+        return self._to_records(valid, page), rejected
+
+    def _to_records(self, rows: Sequence[Row], page: RowPage) -> list[Record]:
+        records: list[Record] = [*map(dict, map(zip, repeat(self._names), rows))]  # a hidden column may follow
+        for name, convert in self._converters:
+            for record in records:
+                if (value := record[name]) is not None:
+                    record[name] = convert(value)
+        if page.has_python_values and not self._relation.typed:
+            return [*map(to_json_value, records)]
+        return records
+
+    def _get_end(self, rows: Sequence[Row]) -> Position:
+        return self._get_position(rows[-1])
+
+    def _get_position(self, row: Row) -> Position:
+        return self._keyset.to_position([row[offset] for offset in self._key_offsets])
+
+
+def _has_invalid_text(row: Row) -> bool:
+    return any(isinstance(value, str) and not value.isascii() and _replace_surrogates(value) != value for value in row)
+
+
+def _replace_row_surrogates(row: Row) -> list[Any]:
+    return [_replace_surrogates(value) if isinstance(value, str) else value for value in row]
+
+
+def _replace_surrogates(text: str) -> str:
+    return text.encode("utf-8", "surrogateescape").decode("utf-8", "replace")

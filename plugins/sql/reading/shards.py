@@ -1,0 +1,235 @@
+"""Cuts a run over a relation into shards, and finds the rows of a shard.
+
+A full run is cut into ranges of the key. So is the first run of an incremental task. Its later runs, and the parts of
+a range, read the rows in the order of the field if an index has that order. Otherwise they read in the order of the
+key, and the database leaves out the rows that do not belong.
+
+A relation without a key is not cut; see `snapshot`.
+
+`ShardPlan.end` is the last position of a full run's shard. For the others it is a `ShardSpan`.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import itertools
+import sys
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
+from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.files.reading.source import MAX_SHARDS
+from plugins.selection import slice_range
+from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or
+from plugins.sql.reading.cursor_boundary import find_boundary_rows, narrow_to_group
+from plugins.sql.reading.keyless_scan import SnapshotScan
+from plugins.sql.reading.keyset import Keyset
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.row_filter import (
+    MIN_CURSOR_TIME,
+    RowFilter,
+    ShardSpan,
+    build_comparison,
+    is_natively_ordered,
+    where_not_null,
+    where_null_cursor,
+)
+from plugins.sql.reading.scan import KeysetScan, has_row
+
+MIN_ROWS_TO_SHARD = 10_000
+"""Rows. A table with fewer is one shard, because more would cost time."""
+IRREGULAR, INDEX_ORDER = "n", "i"
+"""Flags in the key of a shard: the arguments of `Relation.adapt_order`."""
+MIN_INTEGER_KEY = -(2**63)
+"""The lowest integer key."""
+
+
+class UpperBound(NamedTuple):
+    """Where an incremental run ends. `value`: the highest cursor value to collect, if any. Others: see `ShardSpan`."""
+
+    value: Any
+    max_time: str
+    horizon: Any = None
+
+
+async def has_irregular_key(db: Database, relation: Relation) -> bool:
+    """Check whether the key is irregular (see `Relation.adapt_order`). Raises Permanent if it cannot be sorted."""
+    for column, key in zip(relation.key, relation.order, strict=True):
+        too_long = SqlCondition(f"char_length({key.expression}) > {key.max_length}")
+        if key.max_length and await has_row(db, relation, too_long):
+            raise Permanent(
+                f"{relation.name}: the key {column.name} is longer than {key.max_length} characters in some rows, "
+                f"which {db.name} does not sort correctly; choose another key",
+                code="key",
+            )
+    for key in relation.order:
+        if key.untyped and not relation.unique:
+            texts, numbers = (
+                SqlCondition(f"typeof({key.expression}) IN ({types})") for types in ("'text'", "'integer', 'real'")
+            )
+            if await has_row(db, relation, texts) and await has_row(db, relation, numbers):
+                return True
+    tests = [Keyset(db, [key]).where_null(key) for key in relation.order if key.nullable]
+    return bool(tests) and await has_row(db, relation, join_or(tests))
+
+
+async def plan_shards(db: Database, relation: Relation, request: CollectRequest) -> list[ShardPlan]:
+    """Return the shards of a full run or a range run, without their keys."""
+    if request.range is not None:
+        column = relation.get_column(request.range.field)
+        span = msgspec.to_builtins(ShardSpan(by=_choose_order(relation, column)))
+        plans = [ShardPlan(key="", end=span, covers=covers) for covers in slice_range(request)]
+        if plans and is_natively_ordered(column):
+            _build_conditions(db, column, request, ShardSpan(), plans[0].covers)  # refuses ends of another kind
+        return plans
+    cuts = itertools.pairwise(await _find_split_points(db, relation, request))
+    return [ShardPlan(key="", start=start, end=end) for start, end in cuts]
+
+
+def _choose_order(relation: Relation, column: Column) -> Literal["key", "field"]:
+    return "field" if is_natively_ordered(column) and relation.has_index_on(column) and not relation.keyless else "key"
+
+
+async def plan_incremental_shards(
+    db: Database, relation: Relation, request: CollectRequest, bound: UpperBound, last_state: BoundaryState
+) -> tuple[list[ShardPlan], BoundaryPlan]:
+    """Return the shards of an incremental run. Their keys hold only flags. `last_state`: that of the previous run."""
+    since = request.since
+    assert since is not None
+    column, boundary = relation.get_column(since.field), BoundaryPlan(BoundaryState(), [])
+    if not since.keyed:
+        rows = BoundaryRows(since, bound.value, last_state)
+        await find_boundary_rows(db, relation, request, rows, bound.max_time)
+        if relation.keyless:
+            for part in (rows.at_cursor, rows.at_bound, rows.null_cursor):
+                part.keys = [*map(_build_numbering(), part.keys)]
+        boundary = plan_boundary(since, rows, last_state)
+    span = ShardSpan(
+        by="odd" if bound.value is None else "key",
+        until=bound.value if since.keyed else boundary.end,
+        below=boundary.covers_bound,
+        max_time=bound.max_time,
+        null_cursors_apart=boundary.state.null_cursor is not None,
+        horizon=bound.horizon,
+        recheck=boundary.end != boundary.state.value,
+    )
+    if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
+        cuts = itertools.pairwise(await _find_split_points(db, relation, request))
+        spans = [(start, replace(span, to=end)) for start, end in cuts]
+    else:
+        spans = [(None, replace(span, by="field"))]
+        if not span.null_cursors_apart and await has_row(db, relation, where_null_cursor(db, column, span.max_time)):
+            spans.append((None, replace(span, by="odd")))
+    plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
+    for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`
+        span = ShardSpan(until=bound.value, max_time=bound.max_time, group=group)
+        plans.append(ShardPlan(key=IRREGULAR, end=msgspec.to_builtins(span)))
+    return plans, boundary
+
+
+def _build_numbering() -> Callable[[Position], Position]:
+    """Return a function that tells equal rows of a keyless relation apart: it adds a running number to their digest."""
+    counts = Counter[str]()
+
+    def number_row(digest: Position) -> Position:
+        counts[str(digest)] += 1
+        return [digest, counts[str(digest)]]
+
+    return number_row
+
+
+async def _find_split_points(db: Database, relation: Relation, request: CollectRequest) -> list[Position]:
+    """Find the boundaries of about as many shards as the request wants.
+
+    They may name only the first column. The first boundary precedes all rows, so that a shard's progress can be shown.
+    """
+    if relation.keyless:
+        return [None, None]
+    scan = KeysetScan(db, relation, relation.order)
+    last_position = await scan.find_edge_position(last=True)
+    if last_position is None:
+        return [None, None]
+    low, top = _get_first_column(await scan.find_edge_position(last=False)), _get_first_column(last_position)
+    shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
+    if shard_count > 1 and await is_too_small_to_shard(db, relation):
+        shard_count = 1
+    if type(low) is int and type(top) is int and relation.order[0].arithmetic:
+        cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
+        return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
+    can_split = shard_count > 1 and (relation.unique or relation.indexes)
+    return [None, *(await _find_quantiles(db, relation, shard_count) if can_split else ()), last_position]
+
+
+def _get_first_column(position: Position) -> Any:
+    return position[0] if isinstance(position, list) else position
+
+
+async def is_too_small_to_shard(db: Database, relation: Relation) -> bool:
+    async with db.transaction(read_only=True):
+        return not await db.fetch_rows(f"SELECT 1 FROM {relation.source} LIMIT 1 OFFSET {MIN_ROWS_TO_SHARD}")
+
+
+async def _find_quantiles(db: Database, relation: Relation, shard_count: int) -> list[Position]:
+    """Find values of the first column of the key that cut the rows into about equal parts."""
+    keyset, total = Keyset(db, relation.order[:1]), await KeysetScan(db, relation, relation.order).count_rows()
+    row_number = f"row_number() OVER (ORDER BY {keyset.build_order_by()}) AS place"
+    numbered = f"SELECT {relation.order[0].select} AS cut, {row_number} FROM {relation.source}"
+    chosen = f"place % {max(1, total // shard_count)} = 0 AND place < {total}"
+    statement = f"SELECT cut FROM ({numbered}) AS numbered WHERE {chosen} ORDER BY place"
+    async with db.transaction(read_only=True):
+        page = await db.fetch_page(statement, (), (), sys.maxsize)
+    return [cut for cut, _ in itertools.groupby(map(keyset.to_position, page.rows))]
+
+
+def prepare_scan(
+    db: Database, relation: Relation, context: CollectContext
+) -> tuple[KeysetScan, Position, RowFilter | None]:
+    """Return the scan of a shard, its last position, and the filter for its rows."""
+    request, shard = context.request, context.shard
+    create_scan = SnapshotScan if relation.keyless else KeysetScan
+    if (selector := request.range or request.since) is None:
+        return create_scan(db, relation, relation.order), shard.end, None
+    span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
+    native = is_natively_ordered(column)
+    row_filter = RowFilter(context, column if native else None, span)
+    if (group := span.group) is not None:
+        where = narrow_to_group(db, relation, column, group, span.max_time)
+        keep = _build_group_filter(relation, column, group)
+        return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
+    field_order = [replace(db.build_sort_key(column), nullable=False)] if span.by == "field" else []
+    where = _build_conditions(db, column, request, span, shard.covers) if native else []
+    scan = create_scan(db, relation, [*field_order, *relation.order], where)
+    return scan, span.to, None if native and request.range else row_filter
+
+
+def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
+    is_member, number_row, index = group.build_key_filter(), _build_numbering(), [*relation.columns].index(column.name)
+
+    def is_in_group(key: Position, row: Row) -> bool:
+        if group.low is not None and (value := row[index]) is not None:
+            key = group.identify_row(key, value if column.to_json is None else column.to_json(value))
+        return is_member(number_row(key) if relation.keyless else key)
+
+    return is_in_group
+
+
+def _build_conditions(
+    db: Database, column: Column, request: CollectRequest, span: ShardSpan, covers: tuple[Any, Any] | None
+) -> list[SqlCondition]:
+    if covers is not None:
+        return [build_comparison(db, column, ">=", covers[0]), build_comparison(db, column, "<", covers[1])]
+    if span.by == "odd":
+        return [where_null_cursor(db, column, span.max_time)]
+    parts = [where_not_null(column)]
+    if span.until is not None:
+        parts.append(build_comparison(db, column, "<" if span.below and not span.recheck else "<=", span.until))
+    if request.since is not None and request.since.value is not None:
+        parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))
+    elif span.max_time and column.kind in TIME_KINDS:
+        parts.append(build_comparison(db, column, ">=", MIN_CURSOR_TIME))
+    if span.by == "field" or span.null_cursors_apart:
+        return parts
+    return [join_or([where_null_cursor(db, column, span.max_time), join_and(parts)])]

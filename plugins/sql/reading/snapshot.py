@@ -1,0 +1,259 @@
+"""Takes and holds the snapshot of a full run. `plugins.snapshots` decides what happens without it.
+
+A snapshot is an open transaction on a connection of its own, the holder. Table locks are taken for each page only, so a
+snapshot never makes an ALTER TABLE of the application wait for longer than a page. MariaDB cannot release them, so its
+holder watches for a statement that waits, and then gives the snapshot up.
+
+PostgreSQL exports the snapshot, and each page imports it on the connection of its shard. Each node that reads a large
+table adds a holder that exports it once more, so it survives the node that took it. Other databases can read it only
+through the holder. So each table is one shard there, and the tables of a run are pinned to the process of the holder.
+
+A run of one shard needs no holder in its plan: the shard takes the snapshot, and only if its rows fill several pages.
+
+A holder asks its node every second whether the run still needs it, and then renews its transaction. If the process
+freezes, the server ends the transaction after `STALL_TIMEOUT`.
+"""
+
+import asyncio
+import contextlib
+import functools
+import time
+import uuid
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
+from plugins.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
+from plugins.sql.connection import connect_database
+from plugins.sql.database import Database, JoinedSnapshot
+from plugins.sql.reading.batches import BatchReader
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.scan import SeveralPages
+from plugins.sql.reading.shards import is_too_small_to_shard, plan_shards
+from plugins.sql.server import STALL_TIMEOUT
+
+FIRST_POLL, POLL_INTERVAL = 0.05, 1.0
+"""Seconds between two questions of a holder. They begin short, because most runs end within moments."""
+LOCK_POLL_INTERVAL = 0.25
+"""Seconds between two checks whether a statement waits for the locks of a holder."""
+MAX_HOLDERS, MAX_HOLDER_WAIT = 8, 5.0
+"""Holders that one worker keeps for the plans on one database, and the seconds that another plan waits for a place.
+Many tasks may be planned long before their shards run, and must not use up the connections of the server.
+"""
+
+
+class Holder:
+    """The open transaction of a snapshot."""
+
+    def __init__(self, db: Database, snapshot_id: str) -> None:
+        self.db, self.id = db, snapshot_id
+        self._lock, self._is_open = asyncio.Lock(), True
+        self._watcher: asyncio.Task[None] | None = None
+        self._locked: set[str] = set()
+        """The relations whose locks the transaction has kept."""
+        self._reason = INTERRUPTED
+
+    @classmethod
+    async def open(cls, context: PluginContext, snapshot_id: str = "", exported: str = "") -> "Holder":
+        """Take a snapshot, or share the one that another holder has `exported`. Raises SnapshotLost."""
+        try:
+            holder = cls(db := await connect_database(context, pooled=False), snapshot_id or uuid.uuid4().hex[:10])
+            try:
+                await db.begin_snapshot()
+                if db.exports_snapshots:
+                    connect = functools.partial(connect_database, context, pooled=False)
+                    await db.export_snapshot(holder.id, exported=exported, connect=connect)
+            except BaseException:
+                await db.close()
+                raise
+        except CollectError as error:
+            if error.code == "unreachable":
+                raise
+            raise SnapshotLost(f"the snapshot could not be taken ({error})") from None
+        holder._watcher = asyncio.create_task(holder._watch_run(context))
+        _get_holders(context)[holder.id] = holder
+        return holder
+
+    async def _watch_run(self, context: PluginContext) -> None:
+        assert context.is_run_reading is not None
+        delay, confirmed = FIRST_POLL, time.monotonic()
+        try:
+            while self._is_open and time.monotonic() - confirmed < STALL_TIMEOUT:
+                with contextlib.suppress(Retryable, TimeoutError):  # the steward may be moving to another node
+                    if not await asyncio.wait_for(context.is_run_reading(), STALL_TIMEOUT / 3):
+                        break
+                    confirmed = time.monotonic()
+                await self._watch_locks(context, delay := min(2 * delay, POLL_INTERVAL))
+                if delay == POLL_INTERVAL and not self._lock.locked():
+                    with contextlib.suppress(SnapshotLost):
+                        async with self._use_connection():
+                            await self.db.renew_snapshot()
+        finally:
+            self._is_open = False
+            _get_holders(context).pop(self.id, None)
+            async with self._lock:
+                await self.db.close()
+
+    async def _watch_locks(self, context: PluginContext, seconds: float) -> None:
+        """Wait for this time. Ends the snapshot if a statement of another session waits for its locks."""
+        end = time.monotonic() + seconds
+        while self._is_open and (left := end - time.monotonic()) > 0:
+            await asyncio.sleep(min(left, LOCK_POLL_INTERVAL))
+            with contextlib.suppress(CollectError):
+                if self._locked and await self._is_lock_awaited(context):
+                    self._is_open, self._reason = False, "it gave way to a statement that changes or locks a table"
+
+    async def _is_lock_awaited(self, context: PluginContext) -> bool:
+        other = await connect_database(context, pooled=context.options.query is None)
+        try:
+            return await other.is_lock_awaited([*self._locked])
+        finally:
+            await other.close()
+
+    def on_close(self, callback: Callable[[], None]) -> None:
+        assert self._watcher is not None
+        self._watcher.add_done_callback(lambda _: callback())
+
+    async def close(self) -> None:
+        assert self._watcher is not None
+        await asyncio.sleep(0)  # a task that is cancelled before it begins does not clean up
+        self._watcher.cancel()
+        await asyncio.wait([self._watcher])
+
+    @contextlib.asynccontextmanager
+    async def _use_connection(self) -> AsyncIterator[None]:
+        async with self._lock:
+            if not self._is_open:
+                raise SnapshotLost(self._reason)
+            try:
+                yield
+            except CollectError as error:
+                if error.code != "unreachable":
+                    raise
+                self._is_open = False
+                raise SnapshotLost("the connection that held the snapshot was lost") from None
+            except (asyncio.CancelledError, GeneratorExit):  # the connection is in the middle of a statement
+                self._is_open = False
+                raise
+
+    async def note_table(self, table: Relation) -> None:
+        """Let the connection note which table has this name now, so that it notices a swap before the first page."""
+        async with self._use_connection(), self.db.guard_snapshot_page(table.table):
+            pass
+
+    @contextlib.asynccontextmanager
+    async def guard_page(self, table: Relation) -> AsyncIterator[None]:
+        """Let one statement read the table through this connection."""
+        async with self._use_connection(), self.db.guard_snapshot_page(table.table):
+            yield
+            self._locked |= {table.source} if self.db.keeps_snapshot_locks else set()
+
+
+def _get_holders(context: PluginContext) -> dict[str, Holder]:
+    """Return the holders of this process, by the id of their snapshot."""
+    holders: dict[str, Holder] = {} if context.shared is None else context.shared.setdefault(Holder, {})
+    return holders
+
+
+class SnapshotPlanner:
+    """Plans the tables that one run copies in full. They share a snapshot."""
+
+    def __init__(self, context: PluginContext, db: Database) -> None:
+        self._context, self._db = context, db
+        self._versions: Mapping[str, str] | None = None
+        self._shared: ShardSnapshot | None = None
+
+    async def plan_table(self, table: Relation, request: CollectRequest, tables: int) -> Sequence[ShardPlan]:
+        """Return the shards of a table, without their keys. `tables`: how many the run copies in full."""
+        context, db = self._context, self._db
+        whole = replace(request, hints={**request.hints, "shards": 1})
+        if tables == 1 and table.keyless:  # it is read in one statement
+            return await plan_shards(db, table, request)
+        is_small = tables == 1 and await is_too_small_to_shard(db, table)
+        if self._versions is None:
+            self._versions = {} if is_small and not context.options.parsed_url.path else await self._read_versions()
+        snapshot = ShardSnapshot(missing="" if is_small else await db.explain_missing_snapshot(table.table))
+        if not (is_small or snapshot.missing) and (tables > 1 or db.exports_snapshots):
+            snapshot = self._shared = self._shared or await self._take_snapshot()
+        is_serial = not (snapshot.missing or db.exports_snapshots)
+        if is_serial and (holder := _get_holders(context).get(snapshot.id)):
+            with contextlib.suppress(SnapshotLost):  # the shard meets it again
+                await holder.note_table(table)
+        plans = await plan_shards(db, table, whole if is_small or is_serial else request)
+        snapshot = replace(snapshot, version=_pick_version(self._versions, table))
+        return assign_snapshot(context, plans, snapshot, pinned=is_serial and bool(snapshot.id))
+
+    async def _read_versions(self) -> Mapping[str, str]:
+        return await self._db.read_data_versions(self._context.options.schema, self._context.options.table)
+
+    async def _take_snapshot(self) -> ShardSnapshot:
+        shared = {} if self._context.shared is None else self._context.shared
+        places = shared.setdefault((SnapshotPlanner, self._db.label), asyncio.Semaphore(MAX_HOLDERS))
+        try:
+            await asyncio.wait_for(places.acquire(), MAX_HOLDER_WAIT)
+        except TimeoutError:
+            return ShardSnapshot(missing=f"{MAX_HOLDERS} other runs of the same worker held a snapshot of the database")
+        with contextlib.ExitStack() as stack:
+            stack.callback(places.release)
+            try:
+                holder = await Holder.open(self._context)
+            except SnapshotLost as lost:
+                return ShardSnapshot(missing=str(lost))
+            holder.on_close(stack.pop_all().close)
+        return ShardSnapshot(holder.id)
+
+
+def _pick_version(versions: Mapping[str, str], table: Relation) -> str:
+    return versions.get(table.table[1] if table.table else "") or versions.get("", "")
+
+
+async def read_data_version(db: Database, table: Relation) -> str:
+    """Read the data version of a table; "" if the database has none."""
+    return _pick_version(await db.read_data_versions(*table.table or (None, None)), table)
+
+
+async def read_snapshot_batches(
+    plugin: PluginContext, reader: BatchReader, context: CollectContext, snapshot: ShardSnapshot | None
+) -> AsyncGenerator[Batch, None]:
+    """Yield the batches of a shard from its snapshot, if it has one. Raises SnapshotLost."""
+    async with contextlib.AsyncExitStack() as stack:
+        if snapshot is not None:
+            start, end = None if snapshot.first else context.shard.start, None if snapshot.last else context.shard.end
+            context = replace(context, shard=replace(context.shard, start=start, end=end))
+        if snapshot is not None and not snapshot.id:
+            if context.interrupted or context.resume is not None:
+                raise SnapshotLost(INTERRUPTED)
+            with contextlib.suppress(SeveralPages):
+                async with contextlib.aclosing(reader.read_batches(context, single_page=True)) as batches:
+                    async for batch in batches:
+                        yield batch
+                return
+            if missing := await reader.db.explain_missing_snapshot(reader.relation.table):
+                raise SnapshotLost(missing)
+            stack.push_async_callback((holder := await Holder.open(plugin)).close)
+            reader = await _attach_snapshot(plugin, reader, replace(snapshot, id=holder.id), holder)
+        elif snapshot is not None:
+            reader = await _attach_snapshot(plugin, reader, snapshot, _get_holders(plugin).get(snapshot.id))
+        async for batch in await stack.enter_async_context(contextlib.aclosing(reader.read_batches(context))):
+            yield batch
+
+
+async def _attach_snapshot(
+    plugin: PluginContext, reader: BatchReader, snapshot: ShardSnapshot, holder: Holder | None
+) -> BatchReader:
+    """Return a reader whose pages come from the snapshot. `holder`: that of this process, if it has one."""
+    if not reader.db.exports_snapshots:
+        if holder is None:
+            raise SnapshotLost(INTERRUPTED)
+        return replace(reader, db=holder.db, guard_page=functools.partial(holder.guard_page, reader.relation))
+    imported = await reader.db.join_snapshot(snapshot.id, reader.relation.source)
+    if holder is None and imported.wants_holder and not (snapshot.first and snapshot.last):
+        joining = {} if plugin.shared is None else plugin.shared.setdefault(JoinedSnapshot, {})
+        if joining.setdefault(snapshot.id, imported) is imported:
+            try:
+                with contextlib.suppress(SnapshotLost):  # the other holders may be enough
+                    await Holder.open(plugin, snapshot.id, imported.exported[0])
+            finally:
+                del joining[snapshot.id]
+    return replace(reader, guard_page=imported.guard_page)

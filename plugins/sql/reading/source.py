@@ -1,0 +1,400 @@
+"""Collects tables, views and queries of a database.
+
+A full run is cut into ranges of the key, which are read in parallel. They read one snapshot; see `snapshot`.
+Without one, the plan fixes the last key, so rows that are added later belong to the next run.
+
+An incremental run also leaves out rows whose field has risen above the highest value at the time of the plan. They
+changed while the run was reading, and the next run collects them. Otherwise the cursor could pass rows that changed
+after they were read.
+
+Shard keys begin with a number. If several tables are one stream, the table follows: `0003-orders`. Letters after the
+number record how the plan ordered the rows (see `Relation.adapt_order`), because all shards must use that same order:
+`n` if the key is irregular, and `i` if it follows the directions and collations of its index.
+"""
+
+import contextlib
+import fnmatch
+import functools
+import hashlib
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from typing import Annotated, Any
+
+import msgspec
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Permanent,
+    PluginContext,
+    Schema,
+    ShardPlan,
+    Since,
+    Source,
+    Stream,
+    ordering,
+)
+from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from plugins.boundary import BoundaryState, find_future_limit
+from plugins.row_security import HIDDEN_ROWS
+from plugins.snapshots import SnapshotOption, hash_columns, read_shard, require_planned_columns, wants_snapshot
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
+from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
+from plugins.sql.reading import relation
+from plugins.sql.reading.batches import BatchReader
+from plugins.sql.reading.cursor_boundary import find_max_value
+from plugins.sql.reading.horizon import PendingBound, find_horizon
+from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
+from plugins.sql.reading.probing import probe_fields
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.row_filter import is_natively_ordered
+from plugins.sql.reading.shards import (
+    INDEX_ORDER,
+    IRREGULAR,
+    UpperBound,
+    has_irregular_key,
+    plan_incremental_shards,
+    plan_shards,
+)
+from plugins.sql.reading.side_effects import require_harmless_query
+from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
+
+PENDING_BOUND_KEY = ""
+"""The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
+MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+"""Cursors below any value that an open transaction may write."""
+PROBED_FIELDS_KEY = "fields of {}"
+"""The key of the source state that holds what `probe_fields` has found in a table."""
+_SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
+
+
+class SqlSourceOptions(SqlTableOptions):
+    table: Annotated[str | None, about("A table or view.", "orders")] = None
+    schema: Annotated[
+        str | None,
+        about("The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"),
+    ] = None
+    exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []
+    query: Annotated[str | None, about("A SELECT.", "SELECT id, total FROM orders")] = None
+    key: Annotated[
+        str | list[str],
+        about(
+            "The columns that order the rows, ideally unique and indexed. By default the primary key. Without "
+            "either, the rows are read in one statement.",
+            "id",
+            ["tenant", "id"],
+        ),
+    ] = ""
+    stream: Annotated[str, about("A label for the records. By default the name of the table.", "orders")] = ""
+    snapshot: SnapshotOption = "try"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if (self.query is None) == (self.table is None and self.schema is None):
+            raise InvalidOption("table", "needs exactly one of table, schema and query", remedy="give one of them")
+        if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):
+            raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.exclude and (self.table is not None or self.query is not None):
+            yield report_ignored("exclude", "with table or query", "collect a whole schema")
+
+    def excludes_table(self, name: str) -> bool:
+        return any(fnmatch.fnmatchcase(name, pattern) for pattern in self.exclude)
+
+    @property
+    def key_columns(self) -> list[str]:
+        return [self.key] if isinstance(self.key, str) and self.key else [*self.key]
+
+    @property
+    def is_whole_schema(self) -> bool:
+        return self.query is None and self.table is None
+
+
+class SqlSource(Source[SqlSourceOptions]):
+    """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
+
+    declares_fields = True
+    modes = frozenset({"full", "incremental", "range"})
+    operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows", "snapshot"}
+    defining_options = frozenset({"table", "schema", "exclude", "query", "key", "stream", "url", "path", "engine"})
+    default_batch_records = 500  # more do not fit into the cache of a core
+    columnar = True
+    reads_tables = True
+    deduplicates_overlap = True
+    stream_options = ("stream", "table")
+    stream_filters = ("exclude",)
+    list_paths = staticmethod(list_database_files)
+
+    @staticmethod
+    def has_streams(options: SqlSourceOptions) -> bool:
+        return options.is_whole_schema and not options.stream
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._db: Database | None = None
+        self._probed: dict[str, Schema] = {}
+        self._snapshots: SnapshotPlanner | None = None
+        self.source_state: dict[str, Any] = {}
+
+    async def warm_up(self) -> None:
+        """Load the driver, and wake a server that sleeps."""
+        await self._ensure_connected()
+
+    async def check_connection(self) -> None:
+        """Connect, and look for the tables and columns. Each table of a schema is checked when it is planned."""
+        await (self.list_streams() if self.has_streams(self.options) else self._describe_relations())
+
+    async def discover(self) -> list[Stream]:
+        """List the tables of the schema."""
+        db, schema = await self._ensure_connected(), self.options.schema
+        streams = []
+        for name, records in (await db.list_tables(schema)).items():
+            try:
+                table = await db.describe_table(schema, name)
+            except Permanent as error:
+                if error.code != HIDDEN_ROWS:
+                    raise
+                streams.append(Stream(name=name, records=records))
+                continue
+            if table:
+                fields, key = tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
+                streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
+        return streams
+
+    async def list_other_schemas(self) -> list[str]:
+        return await (await self._ensure_connected()).list_other_schemas(self.options.schema or "")
+
+    async def measure_tables(self) -> dict[str, int]:
+        return await (await self._ensure_connected()).measure_tables(self.options.schema)
+
+    async def explain_read_only(self) -> str:
+        return await (await self._ensure_connected()).explain_read_only(self.options.schema)
+
+    async def count_small_table(self, name: str, limit: int) -> int | None:
+        """Count the rows of a table. None: it has `limit` rows or more."""
+        db = await self._ensure_connected()
+        rows = f"SELECT 1 AS one FROM {db.quote_table(self.options.schema, name)} LIMIT {limit}"  # noqa: S608 -- quoted
+        [[count]] = await db.fetch_rows(f"SELECT count(*) FROM ({rows}) AS counted")  # noqa: S608 -- as above
+        return int(count) if count < limit else None
+
+    async def list_streams(self) -> list[str]:
+        options, db = self.options, await self._ensure_connected()
+        names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
+        if not names:
+            raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
+        return names
+
+    async def list_all_streams(self) -> list[str]:
+        return [*await (await self._ensure_connected()).list_tables(self.options.schema)]
+
+    async def list_omissions(self) -> list[str]:
+        if not self.options.is_whole_schema or self.options.schema != "public":
+            return []
+        others = ", ".join(await (await self._ensure_connected()).list_other_schemas("public"))
+        return (
+            [f"only the schema public is copied; choose another one to copy the tables in: {others}"] if others else []
+        )
+
+    async def describe_stream(self, name: str) -> Stream:
+        if self.options.is_whole_schema and not name:
+            return Stream(name=self.options.stream)
+        (table,) = await self._describe_relations(name)
+        return Stream(name=self.options.stream or table.name, schema=table.schema)
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        relations, combined = await self._describe_relations(request.stream), self._combines_tables(request)
+        if combined:
+            _check_multi_table_request(relations, request)
+        elif not self.context.legacy:
+            self.schema = await self._probe_fields(relations[0], request)
+        relations = [await self._choose_values(table, self.schema) for table in relations]
+        db = await self._ensure_connected()
+        bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
+        plans: list[ShardPlan] = []
+        for table in relations:
+            irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
+            adapted = table.adapt_order(irregular=irregular, index_order=index_order)
+            columns = hash_columns([*table.columns]) if request.mode == "full" else ""
+            label = f"-{_make_table_label(table.name)}" if combined else ""
+            for plan in await self._plan_relation(adapted, request, bound, len(relations)):
+                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
+                plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
+        return plans
+
+    async def _plan_relation(
+        self, table: Relation, request: CollectRequest, bound: UpperBound | None, tables: int
+    ) -> Sequence[ShardPlan]:
+        db = await self._ensure_connected()
+        if wants_snapshot(self.context, request):
+            self._snapshots = self._snapshots or SnapshotPlanner(self.context, db)
+            return await self._snapshots.plan_table(table, request, max(tables, request.hints["full_streams"]))
+        if bound is None or request.since is None:
+            return await plan_shards(db, table, request)
+        last = msgspec.convert(request.source_state.get(table.name, ()), BoundaryState)
+        plans, boundary = await plan_incremental_shards(db, table, request, bound, last)
+        if boundary.state != last:
+            self.source_state[table.name] = msgspec.to_builtins(boundary.state)
+        if loss := boundary.describe_loss(table.name, request.since.field):
+            await self.context.alert(loss, critical=True)
+        return plans
+
+    async def _find_upper_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
+        """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
+        db, max_time = await self._ensure_connected(), find_future_limit(self.context.clock())
+        values = []
+        for table in relations:
+            paged = not is_natively_ordered(table.get_column(since.field))  # then the search pages by the key
+            adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
+            values.append(await find_max_value(db, adapted, request, since, max_time))
+        top = functools.reduce(ordering.pick_higher, values)
+        self.highest_cursor = top
+        if top is None:
+            return UpperBound(since.value, max_time)
+        if since.lag:  # the overlap stays at the cursor if the newest rows were deleted
+            top = ordering.pick_higher(top, since.value)
+        elif since.value is None and (reason := await db.explain_hidden_transactions()):
+            self.context.warn(
+                f"later runs can miss a row that is committed after one with a higher {since.field!r}, because "
+                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+            )
+        pending = msgspec.convert(request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
+        horizon = await find_horizon(db, [table.source for table in relations], top, pending)
+        if (still_pending := horizon and horizon.pending) != pending:
+            self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
+        if horizon is None:
+            return UpperBound(top, max_time)
+        safe = ordering.pick_higher(since.value, horizon.value)
+        if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
+            safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
+            if safe is not None:
+                return UpperBound(top, max_time, horizon=safe)
+        if safe == since.value and ordering.build_cursor_filter(safe)(top):
+            await self.context.alert(
+                f"{db.label}: new rows are not collected until open transactions end (process ids: "
+                f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"
+            )
+        return UpperBound(safe, max_time)
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        flags = context.shard.key.partition("-")[0]
+        table = await self._describe_shard_relation(context)
+        require_planned_columns(context.shard, table.name, [*table.columns])
+        table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
+        db, stream = await self._ensure_connected(), self.options.stream or table.name
+        table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
+        schema = table.legacy_schema if self.context.legacy else table.schema
+        read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, schema))
+        read_version = functools.partial(read_data_version, db, table)
+        async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
+            async for batch in batches:
+                yield batch
+
+    async def read_rows(
+        self, stream: str, selection: RowSelection, context: CollectContext
+    ) -> AsyncGenerator[Batch, None]:
+        db = await self._ensure_connected()
+        for described in await self._describe_relations(stream):
+            if described.name not in self._probed:
+                self._probed[described.name] = await probe_fields(db, described)
+            table = await self._choose_values(described, self._probed[described.name], typed=context.accepts_columns)
+            schema = table.legacy_schema if self.context.legacy else table.schema
+            empty = Batch(self.options.stream or table.name, [], None, None, schema=schema)
+            async with contextlib.aclosing(read_selection(db, table, selection, context, empty)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def split_rows(self, stream: str, count: int) -> list[int]:
+        return await split_integer_key(
+            await self._ensure_connected(), (await self._describe_relations(stream))[0], count
+        )
+
+    async def count_rows(self, stream: str) -> int:
+        db = await self._ensure_connected()
+        return sum([await count_rows(db, table) for table in await self._describe_relations(stream)])
+
+    async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
+        if self.context.legacy:
+            return table
+        return table.read_exactly(
+            await self._ensure_connected(), probed, self.context.count_changed_values, typed=typed
+        )
+
+    async def _probe_fields(self, table: Relation, request: CollectRequest) -> Schema:
+        """Probe the table, unless an earlier incremental run has. A search of all rows in each run would be slow."""
+        key, db = PROBED_FIELDS_KEY.format(table.name), await self._ensure_connected()
+        if request.since is None or not any(column.fallback for column in table.columns.values()):
+            return await probe_fields(db, table)
+        if request.since.value is not None:
+            known = msgspec.convert(request.source_state.get(key, {}), Schema).index_fields()
+            columns = table.columns.values()
+            return Schema(tuple(column.fallback[1] for column in columns if column.fallback and column.name in known))
+        if (probed := await probe_fields(db, table)).fields:
+            self.source_state[key] = msgspec.to_builtins(probed)
+        return probed
+
+    async def shutdown(self) -> None:
+        if self._db is not None:
+            await self._db.close()
+            self._db = None
+
+    async def _ensure_connected(self) -> Database:
+        if self._db is None:
+            self._db = await connect_database(self.context, pooled=self.options.query is None)
+        return self._db
+
+    def _combines_tables(self, request: CollectRequest) -> bool:
+        """Tell whether the run reads all tables of a schema as one stream."""
+        return self.options.is_whole_schema and not request.stream
+
+    async def _describe_relations(self, stream: str = "") -> list[Relation]:
+        """Describe the query or the tables that the options name. `stream`: only this table of the schema."""
+        options, db = self.options, await self._ensure_connected()
+        if options.query is not None:
+            if self.context.read_only:
+                await require_harmless_query(db, options.query)
+            return [await relation.describe_query(db, options.query, options.key_columns)]
+        if options.table is not None:
+            return [await relation.describe_table(db, options.schema, options.table, options.key_columns)]
+        names = [stream] if stream else await self.list_streams()
+        return [await self._describe_schema_table(db, name) for name in names]
+
+    async def _describe_schema_table(self, db: Database, name: str) -> Relation:
+        """Describe a table without the rows of its child tables, which are collected on their own."""
+        return await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
+
+    async def _describe_shard_relation(self, context: CollectContext) -> Relation:
+        """Describe the table or query that a shard reads."""
+        options, db = self.options, await self._ensure_connected()
+        if not self._combines_tables(context.request):
+            return (await self._describe_relations(context.request.stream))[0]
+        shard = context.shard.key
+        label = shard.partition("-")[2]
+        for name in await db.list_tables(options.schema):
+            if _make_table_label(name) == label:
+                return await self._describe_schema_table(db, name)
+        raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")
+
+
+def _check_multi_table_request(relations: list[Relation], request: CollectRequest) -> None:
+    """Raise Permanent if one cursor or range cannot stand for several tables."""
+    if request.range is not None:
+        raise Permanent("a range of several tables cannot be recorded; set table, in one task for each", code="range")
+    if request.since is None:
+        return
+    field = request.since.field
+    for table in relations:
+        if table.get_column(field).kind not in TIME_KINDS:
+            raise Permanent(
+                f"{table.name}: the field {field!r} is not a time, so one cursor cannot serve several tables; "
+                "exclude this table, or set table, in one task for each",
+                code="field",
+            )
+
+
+def _make_table_label(table: str) -> str:
+    """Return the text that names a table in the key of a shard."""
+    return table if _SAFE_NAME.fullmatch(table) else hashlib.blake2b(table.encode(), digest_size=8).hexdigest()

@@ -1,0 +1,25 @@
+"""Writes into the tables of SQL databases.
+
+The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
+is stored exactly once.
+
+    sink            the plugin `sql`
+    writer          writes the records of a shard
+    fitting         converts the values of a batch, and decides which columns it needs
+    schema_manager  describes, creates and changes tables
+    ownership       records which tables and columns belong to a task
+    constraints     respects the constraints of the user's tables
+    sites           decides what a site may write into a table that many sites share
+    state           the tables that hold the positions of the shards
+    publish         publishes the rows of a finished run
+    transfer, swap  move staged rows into the user's table, or exchange the two tables
+    single_commit   publishes a run with its only commit
+    group_commit    stores the first runs of small tasks in shared transactions
+    receipts        the one row of state that each of those tasks leaves
+    mirror          commits all tables of a change stream together
+    net_changes     reduces the changes of a table to the last one for each key, and writes them
+    verify          reports which runs and rows the database still has
+    read_back       reads a table back and repairs it, for `collect diff`
+
+May import `plugins.sql` and `plugins.sql.reading`, but no dialect.
+"""

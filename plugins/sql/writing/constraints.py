@@ -1,0 +1,157 @@
+"""Respects the constraints of the user's tables: checks staged rows against them, and keeps deletes from cascading.
+
+A row that breaks a constraint must be found before its commit, because only then can it become a dead letter. A staging
+table is a copy of the user's table, so it enforces types, NOT NULL, CHECK and uniqueness among the staged rows itself.
+`StagingCheck` adds the constraints that concern rows elsewhere: foreign keys, and uniqueness among existing rows.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import graphlib
+from collections.abc import Awaitable, Callable, Collection, Sequence
+
+import msgspec
+
+from collect_node.plugin import Permanent
+from plugins.sql.database import PLACEHOLDER, Database, ForeignKey, SqlCondition
+from plugins.sql.writing.schema_manager import BATCH_COLUMN, SchemaManager
+
+
+class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """What a staging table cannot enforce itself. `table` and `staging` are quoted names.
+
+    `unique`: sets of columns whose values no row of `table` may have already. `needs_trial_insert`: the table has
+    triggers, or a unique index that is not a set of columns, such as `lower(email)`. Only an INSERT that is rolled back
+    can test that.
+    """
+
+    table: str
+    staging: str
+    foreign_keys: Sequence[ForeignKey] = ()
+    unique: Sequence[Sequence[str]] = ()
+    needs_trial_insert: bool = False
+
+    async def verify_batch(self, db: Database, batch: int, columns: Collection[str]) -> None:
+        """Raise Permanent (code "refused") if a staged row of this batch cannot be published."""
+        rows = f"FROM {self.staging} AS staged WHERE staged.{db.quote_name(BATCH_COLUMN)} = {PLACEHOLDER}"
+        for key in self.foreign_keys:
+            await check_foreign_key(db, key, SqlCondition(rows, (batch,)))
+        for names in self.unique:
+            if await db.fetch_rows(
+                f"SELECT 1 {rows} AND {_build_exists_clause(db, self.table, names, names)} LIMIT 1", batch
+            ):
+                reason = f"another row has the same value in the unique index on ({', '.join(names)})"
+                raise Permanent(f"table {self.table}: {reason}", code="refused")
+        if self.needs_trial_insert and columns:
+            listed = db.quote_columns(columns)
+            async with db.savepoint(keep=False):
+                await db.execute(f"{db.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
+
+
+async def plan_staging_check(
+    schemas: SchemaManager,
+    name: str,
+    staging: str,
+    *,
+    columns: set[str],
+    appends: bool,
+    is_filled: Callable[[str], Awaitable[bool]],
+) -> StagingCheck | None:
+    """Choose the checks for the staged rows of a table. Returns None if it needs none.
+
+    A foreign key to the table itself, or to another table of the same run, cannot be checked before the run has all its
+    rows. The database checks it when the run is published.
+
+    Args:
+        schemas: Describes the tables.
+        name: The user's table.
+        staging: Its staging table.
+        columns: The columns whose staged values are those that will be published.
+        appends: The existing rows will stay.
+        is_filled: Tells whether the run may fill the table with this quoted name.
+
+    """
+    table, rules = await schemas.describe_table(name), await schemas.read_write_rules(name)
+    assert table is not None
+    keys = await schemas.find_foreign_keys(name, incoming=False)
+    checkable = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
+    indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
+    unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
+    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and checkable == keys
+    checkable = [key for key in checkable if {*key.columns} <= columns]
+    if not (checkable or unique or trial):
+        return None
+    return StagingCheck(
+        table=schemas.quote_table(name),
+        staging=schemas.quote_table(staging),
+        foreign_keys=checkable,
+        unique=unique,
+        needs_trial_insert=trial,
+    )
+
+
+async def check_foreign_key(db: Database, key: ForeignKey, rows: SqlCondition) -> None:
+    """Raise Permanent (code "refused") if a row has no parent. `rows`: FROM and WHERE, with the alias `staged`."""
+    given = " AND ".join(f"staged.{db.quote_name(name)} IS NOT NULL" for name in key.columns)
+    parent = _build_exists_clause(db, key.parent, key.referenced, key.columns)
+    if await db.fetch_rows(f"SELECT 1 {rows.text} AND {given} AND NOT {parent} LIMIT 1", *rows.values):
+        reason = f"the foreign key ({', '.join(key.columns)}) refers to no row of {key.parent}"
+        raise Permanent(f"table {key.child}: {reason}", code="refused")
+
+
+def _build_exists_clause(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:
+    pairs = zip(map(db.quote_name, columns), map(db.quote_name, staged), strict=True)
+    same = " AND ".join(f"other.{column} = staged.{staged_column}" for column, staged_column in pairs)
+    return f"EXISTS (SELECT 1 FROM {table} AS other WHERE {same})"
+
+
+async def find_incoming_foreign_keys(schemas: SchemaManager, names: Collection[str]) -> dict[str, list[ForeignKey]]:
+    """Find the foreign keys that refer to each table. In the result, a table precedes the tables that refer to it."""
+    references = {name: await schemas.find_foreign_keys(name, incoming=True) for name in names}
+    by_quoted_name = {schemas.quote_table(name): name for name in names}
+    sorter = graphlib.TopologicalSorter[str](dict.fromkeys(names, ()))
+    for name, keys in references.items():
+        for child in {by_quoted_name.get(key.child, name) for key in keys} - {name}:
+            sorter.add(child, name)
+    try:
+        return {name: references[name] for name in sorter.static_order()}
+    except graphlib.CycleError:  # no order is right; `delete_rows` still prevents a cascade
+        return references
+
+
+async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: SqlCondition) -> str | None:
+    """Find a table with a row that refers to one of the selected rows, and is not itself selected."""
+    for key in keys:
+        referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
+        text, values = f"({db.quote_columns(key.columns)}) IN ({referenced})", where.values
+        if key.child == key.parent:
+            text, values = f"{text} AND ({where.text}) IS NOT TRUE", values * 2
+        if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
+            return key.child
+    return None
+
+
+async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], where: SqlCondition) -> None:
+    """Delete rows, unless another row refers to one of them. Needs a transaction.
+
+    A foreign key with ON DELETE CASCADE or SET NULL would otherwise destroy data that the task does not own.
+
+    Args:
+        db: The connection.
+        table: The quoted name of the table.
+        keys: The foreign keys that refer to the table.
+        where: Selects the rows.
+
+    Raises:
+        Permanent: With the code "refused", if a row refers to a selected row.
+
+    """
+    if keys:  # the lock keeps others from adding a reference between the check and the delete
+        locked = f"SELECT 1 FROM {table} WHERE {where.text}{db.for_update}"
+        await db.fetch_rows(f"SELECT count(*) FROM ({locked}) AS doomed", *where.values)
+    if child := await find_referring_table(db, keys, where):
+        raise Permanent(
+            f"{db.label}: cannot delete rows of table {table}, because rows of {child} refer to them; delete or "
+            'change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
+            code="refused",
+        )
+    await db.delete_where(table, where)

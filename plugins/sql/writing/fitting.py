@@ -1,0 +1,366 @@
+"""Fits batches and tables to each other: converts the values, and creates, adds and widens the columns that they need.
+
+`SchemaEvolution` decides, and the table is the stored schema. Batches are fitted just before their commit, and the
+commit checks that no other shard has changed the table since. The user learns of a change once it is made.
+"""
+
+import dataclasses
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    CollectError,
+    Columns,
+    Field,
+    Permanent,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    Schema,
+    Type,
+    parse_type,
+    types,
+)
+from collect_node.plugin.context import SITE
+from collect_node.plugin.evolution import SchemaEvolution, transpose_records
+from collect_node.plugin.values import to_json_value
+from plugins.sql.coercion import ValueCheck
+from plugins.sql.database import TableSchema
+from plugins.sql.writing.ownership import TableOwnership
+from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
+from plugins.tables.sites import SITE_TYPES
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_OLD_WORD = re.compile(
+    r"(boolean|integer|number|date|time|datetime|timestamp|binary|json)\( *[0-9]{1,4} *(, *[0-9]{1,4} *)?\)"
+)
+"""Version 1.0.0 took digits after any word, as in `timestamp(3)`."""
+_Checks = dict[str, tuple[str, ValueCheck]]
+"""The declaration and the check of each column that needs one, by its folded name."""
+
+
+def parse_column_type(word: str) -> Type:
+    """Parse a word of the option `types`. Raises ValueError."""
+    return parse_type(old[1] if (old := _OLD_WORD.fullmatch(word)) else word)
+
+
+def build_site_key_error(table: str, key: Sequence[str]) -> Permanent:
+    return Permanent(
+        f"this site has the key ({', '.join(key)}), but table {table!r} does not, and other sites share that table. "
+        "Give the sink a `key` that suits all sites, and make it the table's primary key; or choose another table",
+        code="schema-changed",
+    )
+
+
+class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """How the `table` that a run fills for the user's table `name` is to be.
+
+    Attributes:
+        key: The primary key of a new table.
+        unique: An existing table needs a unique index on `key`.
+        defers_key: A new table gets the types for its key, but not the key itself.
+        constrained: A new table gets the source's NOT NULL.
+        inherits: A new staging table begins with the columns of the user's table.
+        standalone: It also gets their NOT NULL, because it will take the place of that table.
+        extra: Columns that no record fills.
+
+    """
+
+    name: str
+    table: str
+    key: tuple[str, ...] = ()
+    unique: bool = False
+    defers_key: bool = False
+    constrained: bool = False
+    inherits: bool = True
+    standalone: bool = False
+    extra: tuple[Field, ...] = ()
+
+
+class FittedBatch(msgspec.Struct):
+    """The `values` of a batch by field, or its Arrow `table`. `changed`: counts values that are not stored exactly."""
+
+    values: ColumnValues = {}
+    table: "pa.Table | None" = None
+    changed: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
+
+
+@dataclasses.dataclass(eq=False)
+class TableFitter(SinkPart):
+    """Fits the batches of one shard. Call it outside of transactions."""
+
+    ownership: TableOwnership
+
+    def __post_init__(self) -> None:
+        self._context = self.schemas.context
+        self._overrides = {name: parse_column_type(word) for name, word in self._context.options.types.items()}
+        self._overrides |= SITE_TYPES if self.schemas.site else {}
+        self._compact = False
+        """The database has refused a table because its rows were too wide."""
+
+    async def fit_batch(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool = False) -> FittedBatch:
+        """Change the table to hold a batch, and return its converted values.
+
+        `columnar`: the result may be an Arrow table. `partial`: the records lack some fields, so NOT NULL does not
+        apply. Raises RecordsRefused for the records that do not fit.
+        """
+        fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
+        legacy = self._context.legacy  # its values go straight into the columns that version 1.0.0 has made
+        fields = [replace(field, inferred=field.inferred or legacy) for field in fields]
+        for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
+            table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
+            if table is None:
+                self.schemas.assume_missing(plan.table)
+            stored = await self._list_stored_fields(plan, table)
+            if self.schemas.site:
+                fields = await self._restrict_site_fields(plan, table, fields)
+            # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
+            is_strict = plan.constrained or (stored and not legacy)
+            batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
+            evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
+            checks = {} if legacy else self._build_value_checks(stored, batch.schema)
+            cast = evolution.cast_table(batch) if columnar and not checks else None
+            if cast is not None and self.db.takes_tables:
+                fitted.table = cast
+            else:
+                fitted.values = self._list_plain_values(cast, evolution, batch) or evolution.convert_batch(batch)
+            columns = await self._list_changes(plan, table, evolution.schema.fields, batch.schema, partial=partial)
+            columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
+            lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
+            if not (columns or lacks_index):
+                self._refuse_coerced_values(batch, fitted.values, checks)
+                return fitted
+            if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
+                if self.schemas.site and table is None:
+                    await self.schemas.index_sites(plan.table)
+                has_several_tables = "{stream}" in self._context.options.table
+                for notice in notices:
+                    self._context.report_schema_change(f"table {plan.name}: {notice}" if has_several_tables else notice)
+        if self.schemas.site:
+            raise Retryable(f"table {plan.name}: other sites are changing its columns", code="conflict")
+        raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    async def _restrict_site_fields(
+        self, plan: TablePlan, table: TableSchema | None, fields: Sequence[Field]
+    ) -> list[Field]:
+        """Keep the declarations of one site from harming the others. Raises Permanent if its key would.
+
+        NOT NULL is ignored. A native type is only used for a new column: a cast to it could change stored values.
+        """
+        db, known, restricted = self.db, index_columns(self.db, table), []
+        if table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key):
+            own = self.schemas.own_rows
+            others = f"SELECT 1 FROM {self.schemas.quote_table(plan.table)} WHERE NOT ({own.text}) LIMIT 1"  # noqa: S608
+            is_used = self.schemas.list_unique_keys(table) or await db.fetch_rows(others, *own.values)
+            if is_used and await self.schemas.is_table_current(plan.table):
+                raise build_site_key_error(plan.name, plan.key)
+        for field in fields:
+            old, native = known.get(db.fold_case(field.name)), field.native
+            if native and old and db.restrict_declaration(old.declaration) != native[1]:
+                native = db.choose_column(replace(field, native=None)).native
+            restricted.append(replace(field, nullable=True, native=native))
+        return restricted
+
+    def _build_value_checks(self, stored: Sequence[Field], declared: Schema) -> _Checks:
+        """A column needs no check if the source declares its field in the same way."""
+        fold = self.db.fold_case
+        sources = {fold(field.name): field.native for field in declared.fields}
+        return {
+            fold(column.name): (column.native[1], check)
+            for column in stored
+            if column.native
+            and column.native != sources.get(fold(column.name))
+            and (check := self.db.build_value_check(column))
+        }
+
+    def _refuse_coerced_values(self, batch: Batch, columns: ColumnValues, checks: _Checks) -> None:
+        """Raise RecordsRefused for the values that the database would round, pad or cut off."""
+        reasons: dict[int, str] = {}
+        for name, values in columns.items() if checks else ():
+            declaration, is_kept = checks.get(self.db.fold_case(name), ("", None))
+            for index, value in enumerate(values):
+                if is_kept and value is not None and not is_kept(value):
+                    shown = f"{name}: {to_json_value(value)!r:.100}"
+                    reasons[index] = f"{shown} would be changed by its column, {declaration:.100}; change the column"
+        if reasons:
+            raise RecordsRefused([RecordError(batch.records[at], reasons[at], code="type") for at in sorted(reasons)])
+
+    def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
+        """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""
+        fields = batch.schema.fields
+        if cast is None or any(self.db.is_verbatim(evolution.get_column(field.name), field) for field in fields):
+            return {}
+        values = transpose_records(Columns(cast))
+        for name, column in values.items():
+            kind = evolution.get_column(name).type.kind
+            has_odd_times = kind in ("date", *types.TIMED_KINDS) and str in map(type, column)
+            if has_odd_times or (kind in types.FLOAT_KINDS and not all(map(math.isfinite, filter(None, column)))):
+                return {}
+        return values
+
+    async def _list_stored_fields(self, plan: TablePlan, table: TableSchema | None) -> list[Field]:
+        """Return the columns that records fill. A missing staging table will have those of the user's table."""
+        inherited = table is None and plan.inherits
+        source = await self.schemas.describe_table(plan.name) if inherited else table
+        fields = [column.field for column in source.columns.values()] if source else []
+        return [
+            replace(field, nullable=field.nullable or (inherited and not plan.standalone))
+            for field in fields
+            if not field.name.startswith("_collect_")
+        ]
+
+    async def _create_evolution(
+        self,
+        plan: TablePlan,
+        batch: Batch,
+        stored: Sequence[Field],
+        fitted: FittedBatch,
+        notices: list[str],
+        *,
+        partial: bool,
+    ) -> SchemaEvolution:
+        db, declared = self.db, batch.schema.index_fields()
+        folded = await self.ownership.find_fixed_columns(plan.name)
+        fixed = {field.name for field in stored if db.fold_case(field.name) in folded or field.type == types.NULL}
+        key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
+
+        def is_verbatim(column: Field, field: Field | None, values: list[Any]) -> bool:
+            is_chosen = column.name in fixed or column.name in self._overrides
+            if self._context.legacy and is_chosen and {*map(type, values)} <= {str, type(None)}:
+                return True  # version 1.0.0 let the database read text in all its formats
+            return db.is_verbatim(column, field) or (self._context.legacy and not db.typed)
+
+        def count_changed_values(field: str, reason: str, count: int) -> None:
+            fitted.changed[field, reason] += count
+
+        return SchemaEvolution(
+            replace(self._context, count_changed_values=count_changed_values, report_schema_change=notices.append),
+            Schema(
+                tuple(replace(field, nullable=field.nullable or partial or field.name in plan.key) for field in stored)
+            ),
+            choose_field=lambda field: self._choose_column(field, key),
+            on_special=self._require_storable,
+            overrides=self._overrides,
+            fixed=fixed,
+            fold_case=db.fold_case,
+            is_verbatim=is_verbatim,
+        )
+
+    def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
+        if self._context.legacy and not self.db.typed and field.name not in self._overrides:
+            field = Field(field.name, types.NULL)  # version 1.0.0 declared no types there
+        if self.schemas.site and field.name == SITE:
+            key = key or [field]  # a key gets a collation that tells all names apart
+        return self.db.choose_column(field, key, compact=self._compact)
+
+    def _require_storable(self, _: Field, target: Type, value: Any) -> Any:
+        if not self.db.can_store_special(target, value):
+            raise ValueError(f"{self.db.name} has no such value")
+        return value
+
+    async def _list_changes(
+        self, plan: TablePlan, table: TableSchema | None, needed: Sequence[Field], declared: Schema, *, partial: bool
+    ) -> list[Field]:
+        """Return the columns that the table lacks, or must have in another form."""
+        db, known, sources = self.db, index_columns(self.db, table), declared.index_fields()
+        if table is None:
+            return self._list_new_columns(plan, needed, partial=partial)
+        fixed, changes = await self.ownership.find_fixed_columns(plan.name), []
+        for column in {db.fold_case(column.name): column for column in (*self._list_extra(plan), *needed)}.values():
+            old = known.get(db.fold_case(column.name))
+            if old is None:
+                changes += [column] if column.native else []
+            elif db.fold_case(column.name) not in fixed and not column.name.startswith("_collect_"):
+                stays = partial or column.name in plan.key or column.name in table.primary_key
+                new = replace(column, nullable=old.nullable if stays else column.nullable)
+                if not self._context.legacy:
+                    is_key = column.name in plan.key or column.name in table.primary_key
+                    new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)
+                changes += (
+                    [new] if (new.type, new.native, new.nullable) != (old.value_type, old.native, old.nullable) else []
+                )
+        return changes
+
+    def _list_extra(self, plan: TablePlan) -> list[Field]:
+        return [self._choose_column(field, ()) for field in plan.extra]
+
+    def _list_new_columns(self, plan: TablePlan, needed: Sequence[Field], *, partial: bool) -> list[Field]:
+        """A field without a value gets no column yet, unless it is part of the key or no field has a value."""
+        untyped = plan.key if any(column.native for column in needed) else [column.name for column in needed]
+        key = [Field(name, types.TEXT) for name in plan.key]
+        columns = [
+            replace(
+                column if column.native else self._choose_column(replace(column, type=types.TEXT), key),
+                nullable=(column.nullable or partial) and not (plan.constrained and column.name in plan.key),
+            )
+            for column in needed
+            if column.native or column.name in untyped
+        ]
+        names = {column.name for column in columns}
+        return columns + [column for column in self._list_extra(plan) if column.name not in names]
+
+    def _follow_declaration(self, column: Field, source: Field | None, *, is_key: bool) -> Field:
+        """Follow the changes of a source's declaration that its type does not show, such as more members or digits."""
+        if source is None or source.name in self._overrides or source.type != column.type or column.native is None:
+            return column
+        wanted, old = self.db.choose_column(source), column.native[1]
+        new = wanted.native[1] if wanted.native else old
+        if old.startswith(("enum(", "set(")) and old.rpartition(")")[0] != new.rpartition(")")[0]:
+            grows = new.startswith(old.rpartition(")")[0] + ",")
+            return replace(column, native=(wanted if grows else self.db.choose_column(Field("", types.TEXT))).native)
+        if column.type.kind in ("text", "binary", "interval") and wanted.native == source.native and not is_key:
+            return self._loosen_declaration(column, old, new)
+        digits = [int(match[1]) if (match := re.search(r"\((\d)\)", text)) else 6 for text in (old, new)]
+        is_finer = column.type.kind in types.TIMED_KINDS and wanted.type == column.type and digits[1] > digits[0]
+        return replace(column, native=wanted.native) if is_finer and column.type.unit != "s" else column
+
+    def _loosen_declaration(self, column: Field, old: str, new: str) -> Field:
+        """Give up a declaration such as `cidr` or `varbinary(4)` once the source has, for one that holds any value."""
+        (old_name, _, old_collation), (new_name, _, collation) = old.partition(" COLLATE "), new.partition(" COLLATE ")
+        system, general = self.db.choose_column(Field("", column.type)).native or ("", old_name)
+        name = old_name if old_name == new_name else general
+        gains_characters = collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
+        collation = collation if old_collation and gains_characters else old_collation
+        return replace(column, native=(system, f"{name} COLLATE {collation}" if collation else name))
+
+    async def _avoid_rounding(self, plan: TablePlan, column: Field, notices: list[str]) -> Field:
+        """Choose a decimal instead of a float if the column has integers that a float cannot hold."""
+        for name in dict.fromkeys([plan.table, plan.name] if plan.inherits else [plan.table]):
+            if await self.schemas.would_round_integers(name, column):
+                exact, start = (
+                    self._choose_column(Field(column.name, types.DECIMAL, column.nullable), ()),
+                    f"column {column.name} ",
+                )
+                notices[:] = [
+                    text.replace(" to float64", f" to {exact.type}") if text.startswith(start) else text
+                    for text in notices
+                ]
+                return exact
+        return column
+
+    async def _try_change(
+        self, plan: TablePlan, table: TableSchema | None, columns: Sequence[Field], *, may_fail: bool
+    ) -> bool:
+        """Return whether the change was made. If not, another shard was faster, or the columns must be `_compact`."""
+        key = plan.key if plan.unique or (table is None and not plan.defers_key) else ()
+        if self.schemas.may_alter:
+            await self.ownership.claim_types(plan.name, columns)
+        try:
+            return await self.schemas.change_table(plan.table, table, columns, key)
+        except CollectError as error:
+            is_final = (
+                error.code != "conflict" if isinstance(error, Retryable) else error.code in ("column", "schema-changed")
+            )
+            if is_final or not may_fail:
+                raise
+            self._compact |= error.code == "value" or "too big" in str(error)
+            return False

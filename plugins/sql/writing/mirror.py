@@ -1,0 +1,442 @@
+"""Keeps tables equal to those of a source that captures changes; see `collect_node.plugin.changes`.
+
+One transaction stores the changes of all tables, and the position. If they do not fit into memory, the transaction
+stays open, and takes them in parts. A table cannot be changed then, because MySQL would commit. So the transaction is
+rolled back, the table is changed, and the shard reads these changes again.
+
+A load fills a staging table, as a full run does, and has the place of the run in the state tables. Its swap is the
+publish of such a run. If deleted rows are kept, the swap marks them instead.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+import dataclasses
+import graphlib
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Columns,
+    Permanent,
+    Position,
+    PositionMoved,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    SinkContext,
+)
+from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition
+from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
+from plugins.sql.writing.transfer import RowTransfer
+from plugins.sql.writing.verify import SqlVerifier
+from plugins.sql.writing.writer import MAX_REFUSALS, OnDelete, RefusedWrite, TableWrite, name_staging_table
+from plugins.tables.positions import is_same_position
+from plugins.tables.sites import build_lost_rows_error
+
+MAX_RECORDS, MAX_BYTES = 60_000, 32 << 20
+"""What the mirror holds in memory: more than one window of the log."""
+MAX_COUNTED_ROWS = 1000
+"""The rows that a commit of a site counts in each table that it has changed."""
+
+
+class _Target(NamedTuple):
+    """A table of the user, and the load whose staging table stands for it; "" for the table itself."""
+
+    name: str
+    load: str
+
+
+_Step = tuple[ChangeWriter, NetChanges | Batch]
+"""Changes; or a page of the table, or the action "truncate"."""
+_Writes = list[tuple[ChangeWriter, list[TableWrite]]]
+
+
+@dataclasses.dataclass(eq=False)
+class Mirror(SinkPart):
+    """The tables of one shard."""
+
+    ownership: TableOwnership
+    context: SinkContext
+    on_delete: OnDelete
+
+    def __post_init__(self) -> None:
+        self._writers: dict[_Target, ChangeWriter] = {}
+        self._steps: dict[_Target, list[_Step]] = {}
+        self._swaps: dict[str, ChangeStep] = {}
+        self._parents: dict[str, list[str]] = {}
+        """A table -> the quoted names of the tables that it refers to."""
+        self._transaction: contextlib.AsyncExitStack | None = None
+        self._held = self._changes = self._size = self._stored = 0
+        """The records in memory, the changes among them and their bytes, and the records that the shard has stored."""
+
+    @property
+    def is_full(self) -> bool:
+        """Pages of loads do not count. A window has only a few, and the next page may need a new staging table."""
+        return self._changes >= MAX_RECORDS or self._size >= MAX_BYTES
+
+    async def add_batch(self, name: str, batch: Batch) -> None:
+        """Keep a batch for the table `name` until the next commit. Raises RecordError."""
+        step = batch.change
+        assert step is not None
+        if step.action == "swap":
+            self._swaps[name] = step
+        if step.action in ("begin", "swap"):
+            return
+        target = _Target(name, step.load)
+        key = await self._find_stored_key(self._name_table(target)) if step.action else batch.schema.key
+        writer, steps = await self._choose_writer(target, step, key), self._steps.setdefault(target, [])
+        records = batch.records
+        if step.action or isinstance(records, Columns) or not records or records[0].get(CHANGE) == "read":
+            steps.append((writer, replace(batch)))
+        else:
+            last = steps[-1][1] if steps else None
+            changes = last if isinstance(last, NetChanges) and last.schema == batch.schema else NetChanges(batch.schema)
+            try:
+                changes.add_records(records)
+            except (KeyError, TypeError):
+                writer.validate_records(records)
+                raise
+            steps += [] if changes is last else [(writer, changes)]
+            self._changes, self._size = self._changes + len(records), self._size + batch.bytes
+        self._held += len(records)
+
+    def _name_table(self, target: _Target) -> str:
+        return name_staging_table(self.context.task, target.load, target.name) if target.load else target.name
+
+    async def _choose_writer(self, target: _Target, step: ChangeStep, key: Sequence[str]) -> ChangeWriter:
+        if (writer := self._writers.get(target)) is not None and tuple(writer.context.key) == tuple(key):
+            return writer
+        await self._require_table(target)
+        keyless_mode = "replace" if target.load else "append"
+        mode = "upsert" if key else keyless_mode
+        writer = self._writers[target] = ChangeWriter(
+            self.db,
+            self.state,
+            self.schemas,
+            self.ownership,
+            replace(self.context, run=target.load or self.context.run, key=tuple(key), mode=mode),
+            staged=bool(target.load),
+            replaces=bool(target.load),
+            table_per_stream=STREAM_PLACEHOLDER in self.state.target,
+            on_delete=self.on_delete,
+            starts_over=bool(target.load) and self._replaces_rows(step),
+            stores_change_fields=self.on_delete != "delete"
+            or CHANGE in await self.schemas.describe_columns(target.name),
+        )
+        return writer
+
+    def _replaces_rows(self, step: ChangeStep) -> bool:
+        return step.refreshes or self.on_delete == "delete"
+
+    async def _require_table(self, target: _Target) -> None:
+        """Raise Permanent if a table that had rows is gone. The changes alone would make an incomplete one."""
+        claims = self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
+        if (
+            self.db.fold_case(table := self._name_table(target)) in claims
+            and await self.schemas.describe_table(table) is None
+        ):
+            raise Permanent(
+                f"table {table!r} of {self.db.label} has been dropped, so the copy of {target.name!r} is incomplete; "
+                f"to load it again, run `{self.schemas.context.refresh_command}`",
+                code="sink-behind",
+            )
+
+    async def _find_stored_key(self, table: str) -> Sequence[str]:
+        described = await self.schemas.describe_table(table)
+        return next(iter(self.schemas.list_unique_keys(described)), ()) if described else ()
+
+    # ---- the commit
+
+    async def store_changes(self, expected: Position, to: Checkpoint | None) -> None:
+        """Write what is in memory, and commit with the checkpoint `to` if there is one. Raises what a commit does."""
+        try:
+            transfers = await self._prepare_swaps()
+            if await self._write_steps(expected, search=False) and (refused := await self._write_steps(expected)):
+                describe = self.db.describe_refusal
+                raise RecordsRefused([RecordError(at.records[0], describe(why), code=why.code) for at, why in refused])
+            self._stored += self._held
+            for target in self._steps:
+                await self._claim_rows(target)
+            if to is not None:
+                await self._commit_transaction(to, transfers)
+        except (RecordError, RecordsRefused) as error:
+            raise self._discard_records([error] if isinstance(error, RecordError) else error.errors) from None
+        except BaseException:
+            await self.roll_back()
+            raise
+        for writer in self._writers.values():
+            writer.report_changed_values()
+            writer.copies = []
+        self._steps, self._swaps, self._held, self._changes, self._size = {}, {}, 0, 0, 0
+
+    async def _write_steps(self, expected: Position, *, search: bool = True) -> list[RefusedWrite]:
+        """Write all steps, or none if rows are refused. `search`: find each of these; see `ShardWriter.write`."""
+        was_open = self._transaction is not None
+        writes = await (self._prepare_without_ddl if was_open else self._prepare_writes)(columnar=not search)
+        await (self.db.execute("SAVEPOINT collect_part") if was_open else self._begin_transaction(expected))
+        refusals: list[tuple[ChangeWriter, RefusedWrite]] = []
+        for writer, part in writes:
+            refusals += [(writer, refusal) for refusal in await writer.write(part, search=search)]
+            if refusals and not search:
+                break
+        while search and 0 < len(before := refusals) < MAX_REFUSALS:  # a row may have needed one of another table
+            refusals = [(at, again) for at, old in before for again in await at.write([old.write], search=True)]
+            if len(refusals) == len(before):
+                break
+        if not refusals and (mover := next((at for at, part in writes if RowMove in map(type, part)), None)):
+            await mover.drop_scratch_table(MOVED_ROWS)
+        if refusals:
+            await (self.db.execute("ROLLBACK TO SAVEPOINT collect_part") if was_open else self.roll_back())
+        if was_open:
+            await self.db.execute("RELEASE SAVEPOINT collect_part")
+        return [refusal for _, refusal in refusals]
+
+    async def _prepare_without_ddl(self, *, columnar: bool) -> _Writes:
+        """Prepare the writes within the open transaction. Raises Retryable if a table had to be changed for them."""
+        self.schemas.may_alter = False
+        try:
+            if all([await self.schemas.describe_table(self._name_table(at)) for at in self._steps if at.load]):
+                return await self._prepare_writes(columnar=columnar)
+        except Permanent as error:
+            if error.code != "column":
+                raise
+        finally:
+            self.schemas.may_alter = True
+        await self.roll_back()
+        await self.ownership.reload_claims()
+        with contextlib.suppress(RecordError, RecordsRefused):
+            await self._prepare_writes(columnar=columnar)
+        reason = "a table had to be changed within a large transaction, which is therefore read again"
+        raise Retryable(f"{self.db.label}: {reason}", after=0, give_up_after=3600, code="conflict")
+
+    async def _prepare_writes(self, *, columnar: bool) -> _Writes:
+        """Make the tables fit, and return the writes in an order that foreign keys allow."""
+        first: _Writes = []
+        rest: _Writes = []
+        for target in await self._order_targets():
+            writes = await self._prepare_target(target, columnar=columnar)
+            if writes and writes[0][1] and writes[0][1][0].deleted:  # children are deleted before their parents
+                first.insert(0, (writes[0][0], [writes[0][1].pop(0)]))
+            rest += [(writer, part) for writer, part in writes if part]
+        return first + rest
+
+    async def _prepare_target(self, target: _Target, *, columnar: bool) -> _Writes:
+        name, steps = target.name, self._steps[target]
+        is_truncated = any(isinstance(step, Batch) and step.change and step.change.action for _, step in steps)
+        if self.schemas.site and not (target.load or is_truncated):
+            await self._require_site_rows(name)
+        while True:
+            writes: _Writes = []
+            for writer, _ in steps:
+                writer.forget_changed_values()
+            for writer, step in steps:
+                await writer.open_destination(name)
+                if isinstance(step, NetChanges):
+                    writes.append((writer, await writer.prepare_changes(name, step)))
+                elif step.change and step.change.action:
+                    await self._require_own_rows(target)
+                    await self.schemas.track_table(self._name_table(target))
+                    writes.append((writer, [Truncation(name, [], {}, deleted=True)]))
+                else:
+                    writes.append((writer, await writer.prepare_page(name, step, columnar=columnar)))
+            now = await self.schemas.describe_columns(self._name_table(target))
+            if all(
+                at.native == now[field].native for _, part in writes for w in part for field, at in w.columns.items()
+            ):
+                return writes  # otherwise a later step has changed the type of a column
+
+    async def _require_site_rows(self, name: str) -> None:
+        has_rows = await self.schemas.describe_table(name) and await self.schemas.has_own_rows(name)
+        if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
+            raise build_lost_rows_error(name, self.schemas.context.refresh_command)
+
+    async def _require_own_rows(self, target: _Target) -> None:
+        if not target.load and await self.ownership.is_table_shared(target.name):
+            raise Permanent(
+                f"the source has emptied its table with TRUNCATE, but table {target.name!r} of {self.db.label} also "
+                "has rows from elsewhere; delete the rows of this task there, and run "
+                f"`{self.schemas.context.refresh_command}`",
+                code="table-taken",
+            )
+
+    async def _order_targets(self) -> list[_Target]:
+        """Return the targets with steps, so that a table precedes those that refer to it."""
+        targets = {self.schemas.quote_table(self._name_table(target)): target for target in self._steps}
+        for name, load in self._steps if len(targets) > 1 else ():
+            if not load and name not in self._parents and await self.schemas.describe_table(name):
+                self._parents[name] = [key.parent for key in await self.schemas.find_foreign_keys(name, incoming=False)]
+        graph = {quoted: {*self._parents.get(target.name, ())} - {quoted} for quoted, target in targets.items()}
+        try:
+            return [targets[quoted] for quoted in graphlib.TopologicalSorter(graph).static_order() if quoted in targets]
+        except graphlib.CycleError:
+            return [*targets.values()]
+
+    async def _begin_transaction(self, expected: Position) -> None:
+        self._transaction = contextlib.AsyncExitStack()
+        await self._transaction.enter_async_context(self.db.transaction())
+        await self.state.check_fence(self.context)
+        stored = await self.state.read_checkpoint(self.context.run, self.context.shard) or NEW_CHECKPOINT
+        if not is_same_position(stored.position, expected):
+            raise PositionMoved(stored.position)
+        self._stored = stored.committed_records or 0
+        await self.db.make_constraints_immediate()
+
+    async def _claim_rows(self, target: _Target) -> None:
+        table = self._name_table(target)
+        is_known = self.db.fold_case(table) in self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
+        if not is_known and await self.schemas.describe_table(table):
+            await self.ownership.add_claim(target.name, TableClaim.FILLED, [table])
+            await self.ownership.refresh_claims(target.name)
+
+    async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
+        stale = dict[str, list[str]]()
+        for transfer, names in transfers:
+            loaded = {name: {*await self.schemas.describe_columns(self._name_staging(name))} for name in names}
+            await self._swap_tables(transfer, names)
+            for name in names if transfer.starts_over else ():
+                stale[name] = await self._list_stale_columns(name, loaded[name])
+        if self.schemas.site:
+            verifier = SqlVerifier(self.db, self.state, self.schemas)
+            for name in sorted({*self._swaps, *(target.name for target in self._steps if not target.load)}):
+                await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
+        checkpoint = Checkpoint(to.position, self._stored)
+        await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
+        if self.db.transactional_ddl:
+            await self._drop_staging_tables()
+        transaction, self._transaction = self._transaction, None
+        assert transaction is not None
+        await transaction.aclose()
+        if not self.db.transactional_ddl:
+            await self._drop_staging_tables()
+        for name, columns in stale.items():
+            for column in columns:
+                await self._drop_column(name, column)
+
+    async def roll_back(self) -> None:
+        """End the open transaction, if there is one."""
+        transaction, self._transaction = self._transaction, None
+        if transaction is not None:
+            with contextlib.suppress(CollectError):
+                await transaction.__aexit__(PositionMoved, PositionMoved(None), None)
+
+    def _discard_records(self, errors: Sequence[RecordError]) -> RecordsRefused:
+        """Remove refused records from the steps. The errors may name the copies that the writers have made."""
+        writers = {writer for steps in self._steps.values() for writer, _ in steps}
+        pairs = (pair for writer in writers for copies in writer.copies for pair in zip(*copies, strict=True))
+        originals = {id(copy): record for copy, record in pairs}
+        refused = {}
+        for error in errors:
+            record = originals.get(id(error.record), error.record)
+            refused[id(record)] = RecordError(record, error.reason, code=error.code)
+        for writer, step in (step for steps in self._steps.values() for step in steps):
+            writer.copies = []
+            if isinstance(step, NetChanges):
+                step.discard_records(refused)
+            elif any(id(record) in refused for record in step.records):
+                step.records = [record for record in step.records if id(record) not in refused]
+        self._held -= len(refused)
+        return RecordsRefused([*refused.values()])
+
+    # ---- swaps
+
+    async def _prepare_swaps(self) -> list[tuple[RowTransfer, list[str]]]:
+        """Return a transfer for the tables whose rows are replaced, and one for those whose rows are merged."""
+        groups: dict[bool, list[str]] = {}
+        for name, step in self._swaps.items():
+            await self._require_table(_Target(name, step.load))
+            await self.ownership.refresh_claims(name)
+            if await self._find_stored_key(self._name_staging(name)):
+                async with (
+                    self.db.transaction()
+                ):  # rows from elsewhere are safe, because an upsert has claimed `JOINED`
+                    await self.ownership.add_claim(name, TableClaim.PUBLISHED)
+                await self.ownership.refresh_claims(name)
+            merges = not self._replaces_rows(step) and bool(await self._find_stored_key(name))
+            groups.setdefault(merges, []).append(name)
+        transfers = []
+        for merges, names in groups.items():
+            transfer = RowTransfer(self.db, self.schemas, self.ownership)
+            await transfer.prepare_tables([(name, self._name_staging(name)) for name in names], starts_over=not merges)
+            await transfer.rebuild_tables(self._shards)
+            transfers.append((transfer, names))
+        return transfers
+
+    def _name_staging(self, name: str) -> str:
+        return self._name_table(_Target(name, self._swaps[name].load))
+
+    @property
+    def _shards(self) -> SqlCondition:
+        return SqlCondition(PLACEHOLDER, (self.context.shard,))
+
+    async def _swap_tables(self, transfer: RowTransfer, names: Sequence[str]) -> None:
+        keys = {name: await self._find_stored_key(self._name_staging(name)) for name in names}
+        if transfer.starts_over:
+            swapped = await transfer.swap_tables(replaces=True, whole=True)
+            await transfer.replace_rows(sorted({*names} - swapped), self._shards, first=False, keys=keys)
+            await transfer.add_missing_keys()
+        else:
+            await transfer.swap_tables(replaces=False, whole=False)
+            await transfer.append_rows(self._shards, keys)
+        for name in names:
+            if await self.ownership.is_table_shared(name):
+                await self.schemas.context.alert(
+                    f"table {name} also has rows from elsewhere, so its load has deleted none. Rows that the source "
+                    "no longer had at that time stay; `collect diff` finds them"
+                )
+            elif not transfer.starts_over:
+                await self._mark_missing_rows(name, keys[name])
+            await self._record_swap(name)
+
+    async def _mark_missing_rows(self, name: str, key: Sequence[str]) -> None:
+        table, staging = map(self.schemas.quote_table, (name, self._name_staging(name)))
+        same = " AND ".join(f"{staging}.{column} = {table}.{column}" for column in map(self.db.quote_name, key))
+        missing = SqlCondition(f"NOT EXISTS (SELECT 1 FROM {staging} WHERE {same})") if key else EVERY_ROW
+        await (await self._choose_writer(_Target(name, ""), ChangeStep(), key)).remove_rows(name, missing)
+
+    async def _record_swap(self, name: str) -> None:
+        self._writers = {target: writer for target, writer in self._writers.items() if target.name != name}
+        self._parents.pop(name, None)
+        self.schemas.forget_table(name)
+        for claim in (TableClaim.OPENED, TableClaim.PUBLISHED):
+            await self.ownership.add_claim(name, claim)
+        await self.state.upsert_row(TABLES, {"run": self.context.run, "name": name, "staging": ""}, "run", "name")
+        await self.state.record_deletions(name, MAX_VERIFIED_ROWS)
+        await self._claim_rows(_Target(name, ""))
+
+    async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
+        """List the columns that the task has created, and that the source no longer has."""
+        if not loaded or self.schemas.site or await self.ownership.is_table_shared(name):
+            return []
+        own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
+        columns = await self.schemas.describe_columns(name)
+        return [column.name for field, column in columns.items() if field in own and field not in loaded]
+
+    async def _drop_column(self, name: str, column: str) -> None:
+        report = self.schemas.context.report_schema_change
+        table, quoted = self.schemas.quote_table(name), self.db.quote_name(column)
+        try:
+            await self.db.execute(f"ALTER TABLE {table} DROP COLUMN {quoted}")
+            report(f"column {column} of table {name} was dropped, as in the source")
+        except CollectError as error:
+            await self.db.execute(f"UPDATE {table} SET {quoted} = NULL WHERE {quoted} IS NOT NULL")
+            report(f"column {column} of table {name} stays with NULL, although the source no longer has it: {error}")
+        finally:
+            self.schemas.forget_table(name)
+
+    async def _drop_staging_tables(self) -> None:
+        """Drop the staging tables of the swapped tables, also those of loads that were begun again."""
+        for name in self._swaps:
+            for run, staging in await self.state.select_rows(TABLES, "run, staging", name=name):
+                if staging:
+                    await self.ownership.drop_staging_table(name, staging)
+                    await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)

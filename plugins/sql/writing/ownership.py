@@ -1,0 +1,221 @@
+"""Records which parts of a table belong to a task, so that the sink leaves the rest alone.
+
+The table `_collect_owned` holds one row for each claim. Each claim is stored before the change that it describes, and
+stays. So shards that work on the same table at the same time agree about it.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import dataclasses
+import enum
+import hashlib
+from collections.abc import Collection, Iterable, Sequence
+
+from collect_node.plugin import Field, Permanent
+from collect_node.plugin.types import INTEGER_RANGES
+from plugins.sql.database import PLACEHOLDER, Column, TableSchema
+from plugins.sql.writing.schema_manager import SinkPart, index_columns
+from plugins.sql.writing.state import DELETED_AT, SHARD_COLUMN, STREAM_PLACEHOLDER, TABLES, TARGETS
+from plugins.tables.sites import name_sites_owner
+
+CLAIMS_TABLE = "_collect_owned"
+_FIELDS = ("task", "name", "claim", "field")
+
+
+class TableClaim(enum.StrEnum):
+    """What a task has done to a table."""
+
+    OPENED = "opened"
+    """It has named the table as a destination. Version 1.0.0 stored no claims, so its tables lack this one."""
+    JOINED = "joined"
+    """It has begun to upsert into a table that already had rows."""
+    PUBLISHED = "published"
+    """It has published a run into the table, so a later full run may replace the rows."""
+    WROTE = "wrote"
+    """It has written a column. If a record lacks the field, the column becomes NULL."""
+    CREATED = "created"
+    """It has created a column, so the sink may widen the column's type."""
+    DECLARED = "declared"
+    """It has given a column a type. If the column has none of these types, the user has changed it since."""
+    FILLED = "filled"
+    """A mirror has stored rows in the table, or in the staging table that the claim names."""
+    STANDALONE = "standalone"
+    """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
+
+
+@dataclasses.dataclass(eq=False)
+class TableOwnership(SinkPart):
+    """The claims of one task. Call `load_claims` first."""
+
+    task: str
+    _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
+    _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
+    """The description of each table after which the claims were last read."""
+
+    @property
+    def owner(self) -> str:
+        """The task that owns the columns. All sites of a task own them together."""
+        return name_sites_owner(self.task) if self.schemas.site else self.task
+
+    async def ensure_claims_table(self) -> None:
+        """Create the table of claims if it is missing. Call it outside of transactions."""
+        db, table = self.db, self.schemas.quote_table(CLAIMS_TABLE)
+        columns = ", ".join(f"{db.quote_name(field)} {db.types['name']}" for field in _FIELDS)
+        create = f"CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY ({db.quote_columns(_FIELDS)}))"
+        try:
+            await db.execute(create + db.table_options)
+        except Permanent:  # another shard may have done so at the same moment
+            await db.execute(create + db.table_options)
+
+    async def load_claims(self) -> None:
+        """Read the claims, and adopt the tables that version 1.0.0 has written."""
+        tables = await self.state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
+        await self.refresh_claims()
+        if unclaimed := [row for row in tables if not self.has_claim(row[0], TableClaim.OPENED)]:
+            async with self.db.transaction():
+                for name, staging in unclaimed:
+                    await self._adopt_legacy_table(name, staging)
+            await self.refresh_claims()
+
+    async def refresh_claims(self, only: str = "") -> None:
+        """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
+        table = self.schemas.quote_table(CLAIMS_TABLE)
+        statement = f"SELECT name, claim, field FROM {table} WHERE task IN ({PLACEHOLDER}, {PLACEHOLDER})"
+        names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
+        statement += f" AND name = {PLACEHOLDER}" * len(names)
+        for name, claim, field in await self.db.fetch_rows(statement, self.task, self.owner, *names):
+            self._claims.setdefault((name, claim), set()).add(field)
+
+    async def reload_claims(self) -> None:
+        """Forget the claims of a transaction that was rolled back."""
+        self._claims = {}
+        await self.refresh_claims()
+
+    def has_claim(self, name: str, claim: TableClaim) -> bool:
+        return (name, claim) in self._claims
+
+    def get_claimed_columns(self, table: str, claim: TableClaim) -> set[str]:
+        """Return the columns of a table that have this claim, as `Database.fold_case` spells them."""
+        return self._claims.get((table, claim), set())
+
+    async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
+        """Store a claim on a table, or on some of its columns. Needs a transaction."""
+        columns = sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim))
+        if columns:
+            rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
+            insert = f"INSERT INTO {self.schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES {rows}"
+            task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED) else self.task
+            values = [value for column in columns for value in (task, name, claim.value, column)]
+            await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
+
+    async def drop_staging_table(self, name: str, staging: str) -> None:
+        await self.schemas.drop_table(staging)
+        if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
+            where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
+            delete = f"DELETE FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE {where}"
+            await self.db.execute(delete, self.task, name, TableClaim.STANDALONE.value, f"{staging} %")
+
+    async def record_existing_rows(self, name: str) -> None:
+        """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
+        if self.has_claim(name, TableClaim.OPENED) or await self.schemas.describe_table(name) is None:
+            return
+        if await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} LIMIT 1"):
+            await self.refresh_claims(name)  # another shard may have written them, but only after it stored `OPENED`
+            if not self.has_claim(name, TableClaim.OPENED):
+                async with self.db.transaction():
+                    await self.add_claim(name, TableClaim.JOINED)
+
+    async def is_table_shared(self, table: str) -> bool:
+        """Tell whether the table may have rows from before this task, or from another task. A site has its own rows."""
+        if self.schemas.site:
+            return False
+        return self.has_claim(table, TableClaim.JOINED) or bool(await self.state.find_other_writer(table))
+
+    async def has_added_values(self, name: str) -> bool:
+        """Tell whether the task has created the table, and somebody has filled another column of it since."""
+        columns = await self.schemas.describe_columns(name)
+        created, written = (self.get_claimed_columns(name, claim) for claim in (TableClaim.CREATED, TableClaim.WROTE))
+        others = columns.keys() - created - written - {DELETED_AT}
+        added = [self.db.quote_name(columns[field].name) for field in others]
+        if not added or next(iter(columns)) not in created:
+            return False
+        filled = " OR ".join(f"{column} IS NOT NULL" for column in added)
+        return bool(await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {filled} LIMIT 1"))
+
+    async def take_over_table(self, name: str) -> None:
+        """Claim the rows of a table, and the columns that other tasks have created. Needs a transaction."""
+        where = f"FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE name = {PLACEHOLDER}"
+        claims = await self.db.fetch_rows(f"SELECT claim, field {where}", name)
+        await self.db.execute(f"DELETE {where}", name)
+        self._claims.clear()
+        for kind in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.WROTE):
+            await self.add_claim(name, kind, [field for claim, field in claims if claim == kind])
+        for kind in (TableClaim.OPENED, TableClaim.PUBLISHED):
+            await self.add_claim(name, kind)
+
+    async def claim_fields(self, name: str, fields: Collection[str]) -> None:
+        """Store that the task writes these fields, and that it creates those that have no column yet."""
+        written = self.get_claimed_columns(name, TableClaim.WROTE)
+        table = await self.schemas.describe_table(name)
+        created = self.get_claimed_columns(name, TableClaim.CREATED)
+        if (written if table else written & created).issuperset(map(self.db.fold_case, fields)):
+            return
+        self.schemas.check_column_names(name, fields)
+        missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
+        async with self.db.transaction():
+            await self.add_claim(name, TableClaim.CREATED, missing)
+            await self.add_claim(name, TableClaim.WROTE, fields)
+        await self.refresh_claims(name)
+
+    async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
+        """Store that the task is about to give these columns their types."""
+        created = self.get_claimed_columns(name, TableClaim.CREATED)
+        existing = await self.schemas.describe_columns(name)
+        changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
+        own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
+        async with self.db.transaction():
+            await self.add_claim(name, TableClaim.DECLARED, map(self._describe_type, own))
+        await self.refresh_claims(name)
+
+    def _describe_type(self, column: Field) -> str:
+        """Return digests of the name and of the type. Either may be too long for a claim."""
+        parts = (self.db.fold_case(column.name), str(column.type))
+        return " ".join(hashlib.blake2b(part.encode(), digest_size=6).hexdigest() for part in parts)
+
+    async def find_fixed_columns(self, name: str) -> set[str]:
+        """Find the columns whose type the user has chosen. The sink never changes these."""
+        table = await self.schemas.describe_table(name)
+        if table is not None and table is not self._seen.get(name):
+            await self.refresh_claims(name)
+            self._seen[name] = table
+        created, declared = (
+            self.get_claimed_columns(name, claim) for claim in (TableClaim.CREATED, TableClaim.DECLARED)
+        )
+        typed_columns = {claim.split()[0] for claim in declared}
+
+        def has_own_type(column: Column) -> bool:
+            claim = self._describe_type(column.field)
+            return claim in declared if claim.split()[0] in typed_columns else not _has_narrow_type(column)
+
+        columns = index_columns(self.db, table)
+        return {field for field, column in columns.items() if field not in created or not has_own_type(column)}
+
+    async def is_own_table(self, name: str) -> bool:
+        """Tell whether the task has created the table. The user can only have added columns after the first one."""
+        first = next(iter(await self.schemas.describe_columns(name)), None)
+        return first is not None and first not in await self.find_fixed_columns(name)
+
+    async def _adopt_legacy_table(self, name: str, staging: str) -> None:
+        """Add the claims for a table of version 1.0.0, which widened any column."""
+        if (table := await self.schemas.describe_table(name)) is not None:
+            await self.add_claim(name, TableClaim.CREATED, table.columns)
+        if staging and (staged := await self.schemas.describe_table(staging)) is not None:
+            await self.add_claim(name, TableClaim.WROTE, {*staged.columns} - {SHARD_COLUMN})
+        if any(published for (published,) in await self.state.select_rows(TARGETS, "published")):
+            await self.add_claim(name, TableClaim.PUBLISHED)
+        await self.add_claim(name, TableClaim.OPENED)
+
+
+def _has_narrow_type(column: Column) -> bool:
+    """Tell whether the type is narrower than those that version 1.0.0 created, such as `smallint` or `varchar(20)`."""
+    stored = column.value_type
+    return stored.length is not None or (stored.kind in INTEGER_RANGES and stored.kind != "int64")

@@ -1,0 +1,168 @@
+"""Moves the rows of a finished run from staging tables into the user's tables.
+
+The move is one transaction. The staging tables are dropped afterwards, because MySQL ends a transaction that drops a
+table. If that step is missed, the next publish drops them.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+
+from collect_node.plugin import Permanent, Retryable, RunSummary
+from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
+from plugins.sql.writing.transfer import RowTransfer
+from plugins.sql.writing.verify import SqlVerifier
+from plugins.sql.writing.writer import OnDelete
+from plugins.tables.runs import Publication, decide_publication, rank_run
+
+
+@dataclasses.dataclass(eq=False)
+class SqlPublisher(SinkPart):
+    """Publishes one run, once."""
+
+    ownership: TableOwnership
+    verifier: SqlVerifier
+    transfer: RowTransfer
+    run: RunSummary
+    on_delete: OnDelete
+
+    async def publish(self) -> None:
+        run, state = self.run, self.state
+        async with self.db.combine_statements():
+            tables = await state.select_rows(TABLES, "name, staging", run=run.run)
+            await self.ownership.refresh_claims()
+        await self._prepare_tables(tables)
+        async with self.db.transaction():
+            last_published = await state.read_last_published_run(run.generation)
+            publication = decide_publication(run, last_published)
+            if last_published is not None and publication is Publication.LATE:
+                await self._check_run_superseded(last_published)
+                return
+            await self._check_staging_complete()
+            if publication is Publication.DEFER:
+                return
+            await state.update_shard_status(run.run, run.shards, STAGED, MOVING)
+            await self._transfer_rows(tables, replaces=publication is Publication.REPLACE, first=last_published is None)
+            if run.replaces and run.complete and self.on_delete != "keep":
+                await self._sweep_missing_rows()
+            await state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
+            leftovers = await self.record_publication([name for name, _ in tables])
+        await self.drop_leftovers(leftovers)
+
+    async def _prepare_tables(self, tables: Sequence[Row]) -> None:
+        run, state = self.run, self.state
+        last = await state.read_last_published_run(run.generation) if any(staging for _, staging in tables) else None
+        starts_over = last is not None and last[0] != run.generation
+        starts_over = starts_over and decide_publication(run, last) is Publication.REPLACE
+        await self.transfer.prepare_tables(tables, starts_over=starts_over)
+        if starts_over:
+            await self._check_staging_complete()
+            listed = SqlCondition(", ".join(PLACEHOLDER * len(run.shards)) or "NULL", tuple(run.shards))
+            await self.transfer.rebuild_tables(listed)
+
+    async def record_publication(self, names: Iterable[str]) -> Sequence[Row]:
+        """Record that the rows of the run are in these tables of the user. Needs a transaction.
+
+        Returns the run, the name and the staging table of each table that the task has filled, for `drop_leftovers`.
+        """
+        for name in names:
+            await self.ownership.add_claim(name, TableClaim.PUBLISHED)
+        await self.verifier.record_counts()
+        await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
+        return await self.state.select_rows(TABLES, "run, name, staging")
+
+    async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
+        """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
+
+        A complete run that replaces also empties the tables that earlier runs have filled and that got no record now.
+        """
+        run, names = self.run, {name for name, staging in tables if staging}
+        where, values = self.state.build_where(run=run.run, published=MOVING)
+        shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
+        left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
+        whole = run.complete and not any(records for (records,) in left)
+        whole = whole and not (names and await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED))
+        swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
+        if replaces:
+            staged = names or await self.db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
+            if staged and run.complete and not first:
+                earlier = await self.state.list_tables()
+                names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
+            keys = dict.fromkeys(names, run.key)
+            await self.transfer.replace_rows(sorted(names - swapped), shards, first=first, keys=keys)
+        else:
+            await self.transfer.append_rows(shards)
+        if run.complete:
+            await self.transfer.add_missing_keys()
+
+    async def _sweep_missing_rows(self) -> None:
+        """Delete or mark the rows that earlier runs wrote and this full run has not seen.
+
+        If a newer run has begun, it has written some of these rows, so the sweep is left to that run.
+        """
+        run = self.run
+        if [*map(tuple, await self.state.select_rows(TARGETS, "run"))] == [(run.run,)]:
+            names = await self.state.list_tables()
+            async with self.verifier.track_deletions(names):
+                await self.transfer.sweep_missing_rows(names, run, self.on_delete)
+
+    async def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
+        """Handle a publish that comes after a newer run was published.
+
+        Raises Permanent if records of this run are thereby missing from the result.
+        """
+        run = self.run
+        if run.replaces or last_published[0] != run.generation:
+            return
+        rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=run.run)
+        lost = {
+            shard for shard, position, records, status in rows if position is None or (records and status == STAGED)
+        }
+        if not lost.isdisjoint(run.shards):
+            raise Permanent(
+                f"{self.db.label}: run {run.run} was superseded by run {last_published[1]}, which was published "
+                "first; its records were discarded: submit the task again",
+                code="superseded",
+            )
+
+    async def _check_staging_complete(self) -> None:
+        """Raise Retryable if committed records are missing, because somebody removed the tables.
+
+        Records count as missing only if a shard has no position and the tables lack records. Either alone is normal:
+        some shards have no record, and with several sinks each may refuse other records.
+        """
+        rows = await self.state.select_rows(POSITIONS, "shard, records", run=self.run.run)
+        lost = sorted({*self.run.shards} - {shard for shard, _ in rows})
+        if lost and sum(records for _, records in rows) < self.run.records:
+            raise Retryable(
+                f"{self.db.label}: records that this run committed are missing (shard {lost[0]}); "
+                "restore the database and retry, or submit the task again",
+                code="sink-lost",
+            )
+
+    async def drop_leftovers(self, tables: Sequence[Row]) -> None:
+        """Drop the staging tables that nobody needs, and forget older runs.
+
+        The positions of shards whose records were never published stay, as NULL. `_check_run_superseded` needs them.
+        The last mention of each table stays too, for erasures.
+        """
+        this_rank = rank_run(0, self.run.run)
+        older = set()
+        for run, name, staging in tables:
+            if rank_run(0, run) < this_rank:
+                older.add(run)
+            if staging and (run in older or (run == self.run.run and self.run.complete)):
+                await self.ownership.drop_staging_table(name, staging)
+        if not older:
+            return
+        async with self.db.transaction():
+            for run in older:
+                if not self.run.replaces:
+                    where = f"UPDATE {{table}} SET position = NULL WHERE published = {STAGED} AND records > 0"
+                    await self.state.modify_rows(POSITIONS, where, run=run)
+                await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
+                for (name,) in await self.state.select_rows(TABLES, "name", run=self.run.run):
+                    await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)

@@ -1,0 +1,243 @@
+"""Reads the table of a sink back, and repairs some of its rows; see `collect_node.plugin.copies`.
+
+Reading changes nothing, and needs no state tables. A repair locks the task's row in `_collect_targets`, which each
+commit and each publish locks too. So the task cannot write between the repair's check of the rows and its commit.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+import dataclasses
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, SinkContext, types
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
+from collect_node.plugin.copies import (
+    BATCH_BYTES,
+    BATCH_RECORDS,
+    CopyContext,
+    Repair,
+    RowSelection,
+    StoredCopy,
+    digest_rows,
+)
+from collect_node.plugin.values import convert_value
+from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or, match_keys
+from plugins.sql.reading import relation
+from plugins.sql.reading.key_lookup import count_rows
+from plugins.sql.reading.keyless_scan import SnapshotScan
+from plugins.sql.reading.scan import FIRST_ROWS, KeysetScan
+from plugins.sql.writing.constraints import delete_rows
+from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.state import DELETED_AT, TABLES, TARGETS
+from plugins.sql.writing.writer import (
+    ROWS_PER_STATEMENT,
+    Destination,
+    OnDelete,
+    PendingRecords,
+    ShardWriter,
+    TableWrite,
+    build_soft_delete,
+)
+
+
+@dataclasses.dataclass(eq=False)
+class TableCopy(SinkPart):
+    """The copy in the table `name`."""
+
+    ownership: TableOwnership
+    copy: CopyContext
+    name: str
+    on_delete: OnDelete
+
+    def __post_init__(self) -> None:
+        self.on_delete = self.on_delete if self.copy.mode == "upsert" else "delete"
+
+    async def describe_copy(self, stored: StoredCopy) -> StoredCopy:
+        """Complete what `Sink.describe_copy` has found."""
+        refresh = f"run `{self.schemas.context.refresh_command}`"
+        if self.copy.changes and not self.copy.key and self.on_delete != "delete":
+            raise Permanent(
+                f"table {self.name!r} has no key, so it keeps each delete as a row and cannot be compared; set "
+                f'on_delete = "delete" in the sink, and {refresh}',
+                code="not-comparable",
+            )
+        table, columns = await self.schemas.describe_table(self.name), await self.schemas.describe_columns(self.name)
+        if table is None:
+            return replace(stored, seeks=True, repair_obstacle=f"table {self.name!r} does not exist; {refresh}")
+        written, is_shared = set[str](), False
+        if await self.schemas.describe_table(CLAIMS_TABLE) is not None:
+            await self.ownership.refresh_claims()
+            written = self.ownership.get_claimed_columns(self.name, TableClaim.WROTE)
+            is_shared = await self.ownership.is_table_shared(self.name)
+        key = [column.name for column in await self._find_key_columns()]
+        if self.copy.key and not key:
+            stored = replace(stored, repair_obstacle=f"table {self.name!r} lacks a column of the key; {refresh}")
+        return replace(
+            stored,
+            schema=Schema(tuple(column.field for column in columns.values())),
+            has_columns=True,
+            ignores_case=self.db.fold_case("A") == "a",
+            seeks=bool(key)
+            and key[0] in (*table.key[:1], *(index.columns[0] for index in table.indexes if index.columns)),
+            keeps_old_rows=stored.keeps_old_rows and (self.copy.mode == "append" or self.on_delete == "keep"),
+            added_fields=tuple(column.name for at, column in columns.items() if written and at not in written),
+            is_shared=is_shared,
+            nulled_values=() if self.db.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
+        )
+
+    async def _find_key_columns(self) -> list[Column]:
+        """Return the columns of the key; none if one of them is missing."""
+        columns, names = await self.schemas.describe_columns(self.name), [*map(self.db.fold_case, self.copy.key)]
+        return [columns[name] for name in names] if {*names} <= columns.keys() else []
+
+    # ---- reading
+
+    async def read_rows(self, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        from plugins.sql.arrow_pages import build_table
+
+        if await self.schemas.describe_table(self.name) is None:
+            return
+        table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
+        table = table.read_exactly(self.db, Schema(), lambda *_: None, typed=True)
+        is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
+        table = table.adapt_order(irregular=False, index_order=True)
+        live, columns = await self._select_live_rows(), [*table.columns.values()]
+        for selected in await self._select_rows(selection):
+            scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
+            scan.is_dense = selection.keys is None
+            async with contextlib.aclosing(scan.read_slices(None, None, BATCH_RECORDS, BATCH_BYTES)) as slices:
+                async for page, _ in slices:
+                    rows = build_table(page.rows, columns) if len(page.rows) >= FIRST_ROWS else None
+                    records, rejected = scan.convert_page(page) if rows is None else (Columns(rows), [])
+                    yield Batch(self.copy.stream, records, None, None, rejected=rejected, schema=table.schema)
+
+    async def count_rows(self) -> int:
+        if await self.schemas.describe_table(self.name) is None:
+            return 0
+        table = await relation.describe_table(self.db, self.schemas.schema, self.name, ())
+        return await count_rows(self.db, table, await self._select_live_rows())
+
+    async def _select_live_rows(self) -> list[SqlCondition]:
+        columns = await self.schemas.describe_columns(self.name)
+        if self.on_delete == "soft_delete" and DELETED_AT in columns:
+            return [SqlCondition(f"{DELETED_AT} IS NULL")]
+        if self.on_delete == "keep" and CHANGE in columns:
+            return [SqlCondition(f"{CHANGE} IS NULL OR {CHANGE} <> 'delete'")]
+        return []
+
+    async def _select_rows(self, selection: RowSelection) -> list[SqlCondition]:
+        """Return one condition for each statement. SQLite may hold a value in any spelling, which only a scan finds."""
+        key = await self._find_key_columns()
+        is_exact = self.db.typed or all(column.value_type.kind in ("int64", "text") for column in key)
+        if key and selection.keys is not None and is_exact:
+            return self._match_keys(key, selection.keys)
+        if not key or key[0].value_type.kind not in types.INTEGER_RANGES:
+            return [join_and([])]
+        name, above, up_to = key[0].quoted, selection.above, selection.up_to
+        limits = [SqlCondition(f"{name} {test} {at:d}") for test, at in ((">", above), ("<=", up_to)) if at is not None]
+        has_others = above is not None and up_to is None and (key[0].nullable or not self.db.typed)
+        others = f"{name} IS NULL" if self.db.typed else f"typeof({name}) <> 'integer'"
+        return [join_or([*limits, SqlCondition(others)]) if has_others else join_and(limits)]
+
+    def _match_keys(self, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> list[SqlCondition]:
+        matches = []
+        for key in {repr(key): key for key in keys}.values():
+            with contextlib.suppress(ValueError, TypeError, OverflowError):  # no row can have such a key
+                matches.append(join_and(map(self._match_value, columns, key)))
+        return [join_or(matches[at : at + ROWS_PER_STATEMENT]) for at in range(0, len(matches), ROWS_PER_STATEMENT)]
+
+    def _match_value(self, column: Column, value: Any) -> SqlCondition:
+        if value is None:
+            return SqlCondition(f"{column.quoted} IS NULL")
+        try:
+            value = convert_value(value, column.value_type)
+        except ValueError:
+            if self.db.typed and not (type(value) is int and self.db.is_verbatim(column.field, column.field)):
+                raise
+        return match_keys(self.db, [column], [self.db.encode_column(column, [value])], self.db.bind_encoded)
+
+    # ---- repairing
+
+    async def repair_rows(self, repair: Repair) -> bool:
+        """Do what `Sink.repair_copy` does. Without a unique index on the key, rows are deleted and inserted again."""
+        db, key, table = self.db, await self._find_key_columns(), await self.schemas.describe_table(self.name)
+        assert table is not None
+        is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])
+        targets, run = await self._find_targets()
+        await db.enforce_constraints()
+        writer, writes = await self._prepare_writes(repair.rows, run, is_unique=is_unique)
+        written = [] if is_unique else [[record[field] for field in self.copy.key] for record in repair.rows.records]
+        async with db.transaction():
+            await db.fetch_rows(
+                f"SELECT 1 FROM {self.state.quoted_names[TARGETS]} WHERE {targets.text}{db.for_update}", *targets.values
+            )
+            if digest_rows([batch async for batch in self.read_rows(repair.selection)]) != repair.digest:
+                return False
+            await db.make_constraints_immediate()
+            await self._remove_rows(key, repair.deleted, self.on_delete)
+            await self._remove_rows(key, written, "delete")
+            for refusal in await writer.write(writes, search=False):
+                raise self._build_refusal(str(refusal.error))
+        return True
+
+    async def _find_targets(self) -> tuple[SqlCondition, str]:
+        """Select the targets under which the task fills the table. Also return the latest run."""
+        names, task = self.state.quoted_names, self.copy.task
+        statement = f"SELECT target, run FROM {names[TABLES]} WHERE task = {PLACEHOLDER} AND name = {PLACEHOLDER}"
+        rows = await self.db.fetch_rows(statement, task, self.name)
+        targets = sorted({self.state.target, *(target for target, _ in rows)})
+        where = f"task = {PLACEHOLDER} AND target IN ({', '.join(PLACEHOLDER * len(targets))})"
+        return SqlCondition(where, (task, *targets)), max((run for _, run in rows), default="0")
+
+    async def _prepare_writes(self, rows: Batch, run: str, *, is_unique: bool) -> tuple[ShardWriter, list[TableWrite]]:
+        mode, key = ("upsert", self.copy.key) if is_unique else ("append", ())
+        context = SinkContext(task=self.copy.task, run=run, shard="", key=key, mode=mode, changes=self.copy.changes)
+        writer = _RepairWriter(
+            self.db,
+            self.state,
+            self.schemas,
+            self.ownership,
+            context,
+            staged=False,
+            replaces=False,
+            table_per_stream=False,
+            on_delete=self.on_delete if self.copy.mode == "upsert" else "keep",
+        )
+        dropped = CHANGE_FIELDS if self.copy.changes else ()
+        marks = {CHANGE: "read"} if dropped and CHANGE in await self.schemas.describe_columns(self.name) else {}
+        records = [{at: value for at, value in row.items() if at not in dropped} | marks for row in rows.records]
+        schema = Schema(tuple(field for field in rows.schema.fields if field.name not in dropped), tuple(key))
+        try:
+            writer.validate_records(records)
+            pending = PendingRecords([Batch("", records, None, None, schema=schema)])
+            return writer, await writer.prepare_writes(self.name, pending, columnar=False)
+        except (RecordError, RecordsRefused) as refused:
+            error = refused if isinstance(refused, RecordError) else refused.errors[0]
+            named = ", ".join(f"{field} = {error.record.get(field)}" for field in self.copy.key)
+            raise self._build_refusal(f"{named}: {error.reason}") from None
+
+    def _build_refusal(self, reason: str) -> Permanent:
+        return Permanent(f"table {self.name!r} refuses a row of the repair: {reason}", code="not-repairable")
+
+    async def _remove_rows(self, key: Sequence[Column], keys: Sequence[Sequence[Any]], on_delete: OnDelete) -> None:
+        db, table = self.db, self.schemas.quote_table(self.name)
+        for where in self._match_keys(key, keys):
+            if on_delete == "delete":
+                [[count]] = await db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)
+                await delete_rows(db, table, await self.schemas.find_foreign_keys(self.name, incoming=True), where)
+                await self.state.record_deletions(self.name, count)
+            elif on_delete == "soft_delete":
+                await db.execute(*build_soft_delete(db, table, where.text), *where.values)
+            else:
+                await db.execute(f"UPDATE {table} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
+
+
+class _RepairWriter(ShardWriter):
+    """Writes into the user's table without recording a run."""
+
+    async def open_destination(self, name: str) -> Destination:
+        return self._destinations.setdefault(name, Destination(name))

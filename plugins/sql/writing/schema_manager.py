@@ -1,0 +1,379 @@
+"""Describes, creates and changes the tables of the sink. `plugins.sql.writing.fitting` decides which columns they need.
+
+Other shards may change a table at any time. So a column is changed under a lock, and only if the table is still as it
+was described. Otherwise a shard could narrow a column that another one has just widened.
+"""
+
+# ruff: noqa: S608 -- identifiers are quoted
+
+import contextlib
+import dataclasses
+import hashlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable
+from collect_node.plugin.context import SITE
+from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
+from plugins.sql.database import (
+    EVERY_ROW,
+    PLACEHOLDER,
+    Column,
+    Database,
+    ForeignKey,
+    SqlCondition,
+    TableChange,
+    TableSchema,
+    WriteRules,
+)
+from plugins.sql.writing.state import SHARD_COLUMN, StateTables
+from plugins.tables.sites import build_missing_column_error
+
+ColumnValues = Mapping[str, Sequence[Any]]
+"""Field -> its values, one per record."""
+
+BATCH_COLUMN = "_collect_batch"
+"""The column of a staging table that has the same random number in all rows of one INSERT."""
+MAX_NAME_LENGTH = 190
+"""Characters of a column that holds a name."""
+MAX_ALTER_ATTEMPTS = 8
+"""Attempts to alter a table. Other shards may be changing it too."""
+MAX_EXACT_FLOAT = 2**53
+"""A float64 holds all integers up to this one."""
+
+
+class SchemaManager:
+    """The tables of one schema. `context`: that of the sink.
+
+    Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
+    selects the rows that the sink may count and delete: those of its `site`, or all rows.
+    """
+
+    def __init__(self, db: Database, context: PluginContext, *, may_alter: bool = True) -> None:
+        self._db = db
+        self.context = context
+        self.may_alter = may_alter
+        self.schema: str | None = context.options.schema
+        self.site = context.site
+        self.own_rows = SqlCondition(f"{db.quote_name(SITE)} = {PLACEHOLDER}", (self.site,)) if self.site else EVERY_ROW
+        self._tables: dict[str, TableSchema | None] = {}
+        self._versions: dict[str, str] = {}
+        self._rules: dict[str, WriteRules] = {}
+        self._declarations: dict[str, str | None] = {}
+
+    def use_database(self, db: Database) -> None:
+        """Continue on another connection, with the descriptions that are cached."""
+        self._db = db
+
+    def quote_table(self, name: str) -> str:
+        return self._db.quote_table(self.schema, name)
+
+    async def describe_table(self, name: str) -> TableSchema | None:
+        """Return the cached description of a table, or None if it does not exist."""
+        if name not in self._tables:
+            async with self._db.combine_statements():
+                if table := await self._db.describe_table(self.schema, name):
+                    self._require_site_column(name, table)
+                    self._tables[name] = table
+        return self._tables.get(name)
+
+    def _require_site_column(self, name: str, table: TableSchema) -> None:
+        """Keep a site away from all tables that are not meant for sites."""
+        column = table.columns.get(SITE)
+        if self.site and not (column and column.value_type.kind in ("text", "null")):
+            raise build_missing_column_error(name)
+
+    async def has_own_rows(self, name: str) -> bool:
+        statement = f"SELECT 1 FROM {self.quote_table(name)} WHERE {self.own_rows.text} LIMIT 1"
+        return bool(await self._db.fetch_rows(statement, *self.own_rows.values))
+
+    def list_unique_keys(self, table: TableSchema) -> list[tuple[str, ...]]:
+        """List the unique keys by which rows may be updated. A site can only use those that include its name."""
+        keys = [table.primary_key, *(index.columns for index in table.indexes if index.unique)]
+        return [key for key in keys if key and (SITE in key or not self.site)]
+
+    async def describe_columns(self, name: str) -> dict[str, Column]:
+        """Return the columns of a table as `index_columns` does."""
+        return index_columns(self._db, await self.describe_table(name))
+
+    async def drop_table(self, name: str) -> None:
+        await self._db.execute(f"DROP TABLE IF EXISTS {self.quote_table(name)}")
+        self.forget_table(name)
+
+    def assume_missing(self, name: str) -> None:
+        """Stop asking the database for a table that is yet to be created, until `forget_table`."""
+        self._tables[name] = None
+
+    def forget_if_missing(self, name: str) -> None:
+        """End `assume_missing`, because another shard may create the table."""
+        if self._tables.get(name) is None:
+            self.forget_table(name)
+
+    def forget_table(self, name: str) -> None:
+        for cache in (self._tables, self._versions, self._rules):
+            cache.pop(name, None)
+
+    async def track_table(self, name: str) -> TableSchema | None:
+        """Describe a table so that `is_table_current` can tell when the description is out of date."""
+        if name in self._versions:
+            return await self.describe_table(name)
+        self.forget_table(name)
+        async with self._db.combine_statements():
+            if (version := await self._db.read_table_version(self.schema, name)) is None:
+                return None
+            self._versions[name] = version
+            return await self.describe_table(name)
+
+    async def is_table_current(self, name: str) -> bool:
+        """Check that a table is as `track_table` has described it. If it is not, forget the description."""
+        if await self._db.read_table_version(self.schema, name) == self._versions.get(name):
+            return True
+        self.forget_table(name)
+        return False
+
+    async def resolve_field(self, field: Field) -> Field:
+        """Return a field without the parts of its source's declaration that this database does not have."""
+        if field.native is None:
+            return field
+        system, declaration = field.native
+        if system != (self._db.choose_column(Field("", TEXT)).native or ("",))[0]:
+            return replace(field, native=None)
+        if self.site:
+            if (allowed := self._db.restrict_declaration(declaration)) is None:
+                return replace(field, native=None)
+            declaration = allowed
+        if declaration not in self._declarations:
+            self._declarations[declaration] = await self._db.resolve_declaration(declaration)
+        resolved = self._declarations[declaration]
+        return replace(field, native=None if resolved is None else (system, resolved))
+
+    async def read_write_rules(self, name: str) -> WriteRules:
+        """Read the rules of a table. A table that does not exist has none."""
+        if name not in self._rules and await self.describe_table(name) is not None:
+            async with self._db.combine_statements():
+                self._rules[name] = await self._db.read_write_rules(self.schema, name)
+        return self._rules.get(name, WriteRules())
+
+    async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
+        """Find the foreign keys of a table, or with `incoming` those that refer to it."""
+        pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
+        for key, schema, other, child, parent in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
+            pairs.setdefault((key, self._db.quote_table(schema or self.schema, other)), []).append((child, parent))
+        keys = []
+        for (_, other), parts in pairs.items():
+            child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
+            columns, referenced = zip(*parts, strict=True)
+            keys.append(ForeignKey(child, columns, parent, referenced))
+        return keys
+
+    async def change_table(
+        self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
+    ) -> bool:
+        """Create a table with these columns, or add and change them. Returns False if another shard was faster.
+
+        `table`: from `track_table`. `key`: the primary key of a new table; an existing one gets a unique index.
+        """
+        if not self.may_alter:
+            raise Permanent(f"table {name}: would have to be changed", code="column")
+        self.check_column_names(name, [column.name for column in columns])
+        db, quoted_name, known = self._db, self.quote_table(name), index_columns(self._db, table)
+        try:
+            if table is None:
+                await db.execute(self._build_create_table(name, columns, key))
+                return True
+            async with db.lock_definition(quoted_name):
+                if not await self.is_table_current(name):
+                    return False
+                if changed := [column for column in columns if db.fold_case(column.name) in known]:
+                    await self._alter_columns(name, table, changed)
+                for column in columns:
+                    if db.fold_case(column.name) not in known:
+                        await db.execute(self._build_add_column(name, column))
+                for statement in self.build_unique_index(name, table, key):
+                    await db.execute(statement)
+                return True
+        except Permanent as error:
+            if not self.site or table is None or error.code not in ("value", "refused"):
+                raise
+            listed = ", ".join(map(db.format_column, columns)) or "a unique index"  # the error may quote any row
+            raise Permanent(f"table {name} cannot get {listed}; change it by hand", code=error.code) from None
+        finally:
+            self.forget_table(name)
+
+    async def index_sites(self, name: str) -> None:
+        """Index the column of the site in a table without a key, so that the rows of one site are found quickly."""
+        index = self._db.quote_name(f"collect_{hashlib.blake2b(name.encode(), digest_size=6).hexdigest()}")
+        create = f"CREATE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_name(SITE)})"
+        if not self._db.is_columnar:
+            await self._apply_ddl(
+                name, lambda table: [] if table and (table.primary_key or table.indexes) else [create]
+            )
+
+    async def follow_table(self, name: str, staging: str, fields: Collection[str], key: Sequence[str]) -> None:
+        """Give a staging table the types that some columns of the user's table have. `fields`: their folded names."""
+        wanted = {at: column.field for at, column in (await self.describe_columns(name)).items() if at in fields}
+        wanted[SHARD_COLUMN] = self._db.choose_column(Field(SHARD_COLUMN, TEXT))
+        for _ in range(MAX_ALTER_ATTEMPTS):
+            known = index_columns(self._db, table := await self.track_table(staging))
+            changes = [
+                replace(column, nullable=known[at].nullable if at in known else column.name not in key)
+                for at, column in wanted.items()
+                if at not in known or (known[at].native != column.native and at != SHARD_COLUMN)
+            ]
+            if not changes:
+                return
+            await self.change_table(staging, table, changes, key)
+        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+
+    async def _alter_columns(self, name: str, table: TableSchema, columns: Sequence[Field]) -> None:
+        for column in columns:
+            if await self.would_round_integers(name, column):
+                raise Retryable(f"table {name}: the column {column.name} has just got large integers", code="conflict")
+        await self.alter_table(name, table, TableChange(columns))
+
+    async def alter_table(self, name: str, table: TableSchema, change: TableChange) -> None:
+        """Call `Database.alter_table`, and name the remedy if it fails."""
+        try:
+            await self._db.alter_table(self.schema, name, table, change)
+        except Permanent as error:
+            if error.code != "query":
+                raise
+            listed = ", ".join(map(self._db.format_column, change.columns)) or "another primary key"
+            remedy = "drop the view or the constraint that depends on it, run the task, and create that again"
+            raise Permanent(f"the source now needs {listed}: {error}; {remedy}", code="schema-changed") from error
+        finally:
+            self.forget_table(name)
+
+    async def would_round_integers(self, name: str, column: Field) -> bool:
+        """Check whether a table has integers that the new type of their column, a float, cannot hold."""
+        old = (await self.describe_columns(name)).get(self._db.fold_case(column.name))
+        if old is None or column.type.kind not in FLOAT_KINDS or old.value_type.kind not in ("int64", "uint64"):
+            return False
+        large = f"{old.quoted} NOT BETWEEN -{MAX_EXACT_FLOAT} AND {MAX_EXACT_FLOAT}"
+        return bool(await self._db.fetch_rows(f"SELECT 1 FROM {self.quote_table(name)} WHERE {large} LIMIT 1"))
+
+    async def copy_table_definition(self, name: str, staging: str, unchecked: Sequence[str]) -> None:
+        """Create a staging table that enforces the constraints of a table, if the database can copy it.
+
+        Otherwise the writer creates a plain one, and a row that breaks a constraint fails the publish.
+        """
+        if await self.describe_table(staging) is None:
+            with contextlib.suppress(Permanent):  # also if another shard was faster
+                await self._db.copy_table_definition(self.schema, name, staging, unchecked)
+        if await self.describe_table(staging) is not None:
+            add = self._build_add_column(staging, self._db.choose_column(Field(SHARD_COLUMN, TEXT)))
+            await self._apply_ddl(staging, lambda table: [] if table and SHARD_COLUMN in table.columns else [add])
+
+    async def add_batch_column(self, staging: str) -> None:
+        """Add the column `BATCH_COLUMN` with an index, so that the rows of one INSERT can be found quickly."""
+
+        def plan_ddl(table: TableSchema | None) -> list[str]:
+            assert table is not None
+            if BATCH_COLUMN not in table.columns:
+                return [self._build_add_column(staging, self._db.choose_column(Field(BATCH_COLUMN, INT64)))]
+            index = f"{self._db.quote_name(f'{staging}_batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
+            return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
+
+        await self._apply_ddl(staging, plan_ddl)
+
+    async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
+        """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
+        table = await self.track_table(name)
+        known, columns = await self.describe_columns(keyed_table), index_columns(self._db, table)
+        wanted = {field: known[field] for field in map(self._db.fold_case, key)}
+        wider = [
+            replace(column.field, name=columns[field].name)
+            for field, column in wanted.items()
+            if field in columns and column.value_type != columns[field].value_type and self._db.typed
+        ]
+        follows = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
+        if self.site:  # other sites have their keys there too, so it is never dropped
+            if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
+                raise Retryable(f"table {keyed_table}: another site has changed its key columns", code="conflict")
+        elif columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
+            await self.drop_table(name)
+        elif wider:
+            await self.change_table(name, table, wider)
+
+        def plan_ddl(table: TableSchema | None) -> list[str]:
+            quoted_name, listed = self.quote_table(name), self._db.quote_columns(key)
+            text = f"'{'x' * MAX_NAME_LENGTH}' AS {self._db.quote_name(extra)}"
+            create = (
+                f"CREATE TABLE IF NOT EXISTS {quoted_name} AS "
+                f"SELECT {listed}, {text} FROM {self.quote_table(keyed_table)} LIMIT 0"
+            )
+            index = f"CREATE UNIQUE INDEX {self._db.quote_name(f'{name}_key')} ON {quoted_name} ({listed})"
+            if table is None:
+                return [create, index]
+            return [] if table.indexes else [index]
+
+        await self._apply_ddl(name, plan_ddl)
+
+    async def _apply_ddl(self, name: str, plan_ddl: Callable[[TableSchema | None], list[str]]) -> TableSchema:
+        """Execute the statements of `plan_ddl` until it returns no more, and return the table."""
+        for last in (*[False] * MAX_ALTER_ATTEMPTS, True):
+            table = await self.describe_table(name)
+            statements = plan_ddl(table)
+            if table is not None and not statements:
+                return table
+            if not self.may_alter:
+                break
+            self.forget_table(name)
+            try:
+                for statement in statements:
+                    await self._db.execute(statement)
+            except CollectError as error:
+                if last or (isinstance(error, Retryable) and error.code != "conflict"):
+                    raise
+        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+
+    def _build_create_table(self, name: str, columns: Sequence[Field], key: Sequence[str]) -> str:
+        parts = [*map(self._db.format_column, columns)]
+        parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
+        return f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
+
+    def build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
+        """Build the statement that creates the unique index of an upsert, if it is missing."""
+        unique = [index for index in table.indexes if index.unique]
+        if not key or table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
+            return []
+        digest = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
+        index = self._db.quote_name(f"collect_{digest}")
+        return [f"CREATE UNIQUE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_columns(key)})"]
+
+    def _build_add_column(self, name: str, column: Field) -> str:
+        added = self._db.format_column(replace(column, nullable=True))
+        return f"ALTER TABLE {self.quote_table(name)} ADD COLUMN {added}"
+
+    def check_column_names(self, table: str, fields: Collection[str]) -> None:
+        """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
+        folded = {self._db.fold_case(name): name for name in sorted(fields)}
+        if twin := min({*fields} - {*folded.values()}, default=""):
+            raise Permanent(
+                f"the fields {twin!r} and {folded[self._db.fold_case(twin)]!r} differ only in upper and lower case; "
+                f"{self._db.name} cannot tell such columns apart, so rename one with the transform `fields`",
+                code="column",
+            )
+        for name in (table, *fields):
+            if len(name.encode()) > self._db.max_name_bytes:
+                raise Permanent(
+                    f"the name {name!r} is longer than {self._db.max_name_bytes} bytes, which {self._db.name} does not "
+                    "allow; rename the field",
+                    code="column",
+                )
+
+
+@dataclasses.dataclass(eq=False)
+class SinkPart:
+    """The base class of the parts of the sink that work on both its state tables and the user's tables."""
+
+    db: Database
+    state: StateTables
+    schemas: SchemaManager
+
+
+def index_columns(db: Database, table: TableSchema | None) -> dict[str, Column]:
+    """Return the columns by name, in lower case if the database does not tell upper from lower case."""
+    return {} if table is None else {db.fold_case(name): column for name, column in table.columns.items()}

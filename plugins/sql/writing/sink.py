@@ -1,0 +1,548 @@
+"""Writes records into tables. Each commit stores records and position in one transaction.
+
+`upsert` writes into the user's table at once. `append` and `replace` write into a staging table, which records the
+shard of each row. So do all runs of a new generation, until one of them is published. Publishing moves the rows of
+finished shards into the user's table in one transaction. They are added to the rows there or replace them. A run that
+was published with some of its shards may be published again with more of them.
+
+Tables are created and changed before the transaction, because MySQL would end it. So two shards may do this at the
+same moment; the slower one then checks the table again.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from typing import Annotated
+
+import msgspec
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Columns,
+    Erasure,
+    Field,
+    FirstRun,
+    Permanent,
+    Position,
+    PositionMoved,
+    RecordError,
+    RecordsRefused,
+    RunSummary,
+    Sink,
+    SinkContext,
+    SinkHistory,
+)
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node.plugin.data import SinkContent
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
+from collect_node.plugin.types import TYPE_WORDS
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
+from plugins.sql.database import Database
+from plugins.sql.url import load_dialects
+from plugins.sql.writing.fitting import parse_column_type
+from plugins.sql.writing.group_commit import commit_in_group
+from plugins.sql.writing.mirror import Mirror
+from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
+from plugins.sql.writing.publish import SqlPublisher
+from plugins.sql.writing.read_back import TableCopy
+from plugins.sql.writing.receipts import expand_receipt, is_receipt
+from plugins.sql.writing.schema_manager import SchemaManager, index_columns
+from plugins.sql.writing.single_commit import commit_and_publish
+from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
+from plugins.sql.writing.state import (
+    IDENTITIES,
+    NEW_CHECKPOINT,
+    POSITIONS,
+    PUBLISHED,
+    STAGED,
+    STREAM_PLACEHOLDER,
+    TABLES,
+    TARGETS,
+    StateTables,
+)
+from plugins.sql.writing.transfer import RowTransfer, erase_rows
+from plugins.sql.writing.verify import SqlVerifier
+from plugins.sql.writing.writer import OnDelete, PendingRecords, RefusedWrite, ShardWriter
+from plugins.tables.positions import is_same_position
+from plugins.tables.runs import Publication, decide_publication
+
+MAX_ROWS_PER_COMMIT = 20_000
+"""The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
+MAX_BYTES_PER_COMMIT = 8 << 20
+"""The sink also asks for a commit at this many bytes of JSON."""
+MAX_COMMIT_ATTEMPTS = 5
+"""Attempts at a commit that conflicts with other transactions."""
+
+
+class SqlSinkOptions(SqlTableOptions):
+    table: Annotated[
+        str,
+        about(
+            "The table. It is created if it is missing. `{stream}` stands for the name of the stream, which is the "
+            "table if the source is a database.",
+            "orders",
+            "shop_{stream}",
+        ),
+    ]
+    schema: Annotated[str | None, about("The schema of the table (in MySQL, a database).", "public")] = None
+    types: Annotated[
+        dict[str, str],
+        about(
+            f"The types of new columns: {TYPE_WORDS}. By default they follow the source and the values.",
+            {"price": "decimal(10,2)", "paid_at": "timestamp"},
+        ),
+    ] = {}
+
+    on_delete: Annotated[
+        OnDelete,
+        about(
+            "With `upsert`: what happens to rows that were deleted in the source. `soft_delete` writes the time "
+            "into the column `_deleted_at`. A full run finds such rows at its end; "
+            "a source of changes reports them.",
+            "delete",
+        ),
+        formerly("gone", soft_delete="mark"),
+    ] = "keep"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if not _is_table_name(self.table):
+            allowed = f"a name without the prefix {' or '.join(_list_reserved_prefixes())}"
+            raise InvalidOption("table", "is not a valid table name", allowed=allowed)
+        if not (self.schema or "").isprintable():
+            raise InvalidOption("schema", "contains a control character", remedy="remove it")
+        for word in self.types.values():
+            try:
+                parse_column_type(word)
+            except ValueError:
+                raise InvalidOption("types", f"has no type {word!r}", allowed=TYPE_WORDS) from None
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
+        yield from super().find_ignored(usage)
+        if self.on_delete != "keep" and usage.mode != "upsert":
+            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+
+
+class SqlSink(Sink[SqlSinkOptions]):
+    """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
+
+    operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}
+    defining_options = frozenset({"table", "schema", "types", "on_delete", "url", "path", "engine"})
+    modes = frozenset({"upsert", "append", "replace"})
+    stages_runs = separates_sites = True
+    list_paths = staticmethod(list_database_files)
+    refuses_at_commit = typed = mirrors_changes = True
+    first_run_modes = frozenset({"upsert"})
+    stream_options = ("table",)
+    _writer: ShardWriter
+
+    def __init__(self) -> None:
+        self._db: Database | None = None
+        self._mirror: Mirror | None = None
+        self._pending: dict[str, PendingRecords] = {}
+        self._admitted: set[str] = set()
+        self._count = self._bulk_count = self._size = 0
+        self._announced = False
+        """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
+
+    @staticmethod
+    def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
+        if field.name in options.types:
+            field = Field(field.name, parse_column_type(options.types[field.name]), field.nullable)
+        choose = options.parsed_url.dialect.choose_column
+        return choose(field) if choose else None
+
+    @property
+    def needs_commit(self) -> bool:
+        if self._mirror is not None:
+            return self._mirror.is_full
+        return self._count - self._bulk_count >= MAX_ROWS_PER_COMMIT or self._size >= MAX_BYTES_PER_COMMIT
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        """Raise Permanent if a newer run of the task has already opened the table."""
+        if context.mode == "upsert" and not (context.key or context.changes):
+            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+        self._context = context
+        db = await self._ensure_connected(context.task)
+        if self.context.site:
+            check_site_key(context.key)
+            if STREAM_PLACEHOLDER not in self.options.table:
+                await self._admit_site(self.options.table)
+        async with db.combine_statements():
+            return await self._open_shard(db, context)
+
+    async def _admit_site(self, name: str) -> None:
+        if name not in self._admitted:
+            await admit_site(self._ownership, name)
+            self._admitted.add(name)
+
+    async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
+        await self._verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+        async with db.transaction():
+            published = await self._state.claim_target(context)
+            as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
+            starts_over = decide_publication(as_append, published) is Publication.REPLACE
+            staged = (context.mode != "upsert" or starts_over) and not context.changes
+            self._status = STAGED if staged else PUBLISHED
+            stored = await self._state.read_checkpoint(context.run, context.shard)
+            if stored is None:
+                stored = NEW_CHECKPOINT
+                await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
+        if not staged:
+            await db.enforce_constraints()
+        if context.changes and context.mode == "upsert":
+            self._mirror = Mirror(db, self._state, self._schemas, self._ownership, context, self.options.on_delete)
+            return stored
+        self._writer = ShardWriter(
+            db,
+            self._state,
+            self._schemas,
+            self._ownership,
+            context,
+            staged=staged,
+            replaces=context.replaces or starts_over,
+            table_per_stream=STREAM_PLACEHOLDER in self.options.table,
+            on_delete=self.options.on_delete,
+            starts_over=starts_over,
+        )
+        if STREAM_PLACEHOLDER not in self.options.table:
+            await self._writer.open_destination(self.options.table)
+        return stored
+
+    async def write(self, batch: Batch) -> None:
+        if batch.change is not None and not (batch.records or batch.schema.fields):  # a checkpoint
+            return
+        name = self._name_table(batch)
+        if self.context.site:
+            check_site_batch(batch)
+            await self._admit_site(name)
+        if self._mirror is not None:
+            await self._mirror.add_batch(name, batch)
+            return
+        size = self._writer.validate_records(batch.records)
+        if batch.schema.fields and not batch.records and (batch.start == batch.end or batch.change):
+            await self._writer.create_empty_table(name, batch.schema)
+            self._announced = self._status == STAGED
+        self._pending.setdefault(name, PendingRecords()).add_batch(batch)
+        self._count += len(batch.records)
+        limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns) else 0
+        self._bulk_count += len(batch.records) if limit else 0
+        self._size += size * MAX_BYTES_PER_COMMIT // limit if limit else size
+
+    def _name_table(self, batch: Batch) -> str:
+        if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
+            raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
+        name = self.options.table.replace(STREAM_PLACEHOLDER, batch.stream)
+        if not _is_table_name(name):
+            raise Permanent(
+                f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
+                "prefix before {stream} in `table`",
+                code="options",
+            )
+        return name
+
+    async def check_batch(self, batch: Batch) -> None:
+        if self._mirror is None:
+            self._writer.validate_records(batch.records)
+
+    async def flush(self, expected: Position) -> None:
+        assert self._mirror is not None
+        await self._mirror.store_changes(expected, None)
+
+    async def commit(self, expected: Position, to: Checkpoint) -> None:
+        """Raise RecordsRefused if the database refuses rows. The next call then stores the other records."""
+        if self._mirror is not None:
+            await self._mirror.store_changes(expected, to)
+            return
+        if not self._count and is_same_position(to.position, expected):
+            return
+        conflicts, search = 0, False
+        while True:
+            try:
+                await self._try_commit(expected, to, search=search)
+            except _RolledBack as rolled_back:
+                if search:
+                    errors = [
+                        RecordError(write.records[0], self._writer.db.describe_refusal(error), code=error.code)
+                        for write, error in rolled_back.refusals
+                    ]
+                    raise self._discard_refused_records(errors) from None
+                search = True
+            except RecordsRefused as refused:
+                raise self._discard_refused_records(refused.errors) from None
+            except CollectError as error:
+                conflicts += 1
+                if error.code != "conflict" or conflicts == MAX_COMMIT_ATTEMPTS:
+                    self._clear_pending_records()
+                    raise
+                await asyncio.sleep(random.uniform(0, 0.1 * conflicts))
+            else:
+                self._clear_pending_records()
+                self._writer.report_changed_values()
+                return
+
+    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
+        """Write into the user's table itself, if the run deletes no rows and the table can stay as it is."""
+        deletes = run.replaces and (self._status == STAGED or self.options.on_delete != "keep")
+        if deletes or self._announced or self._context.changes or STREAM_PLACEHOLDER in self.options.table:
+            return False
+        publisher = await self._create_publisher(run)
+        if not await commit_and_publish(self._writer, publisher, self._pending, to):
+            return False
+        self._clear_pending_records()
+        return True
+
+    async def commit_first_run(self, run: FirstRun) -> bool:
+        simple = self.options.on_delete == "keep" and STREAM_PLACEHOLDER not in self.options.table
+        return simple and await commit_in_group(self.context, run)
+
+    async def publish(self, run: RunSummary) -> None:
+        await (await self._create_publisher(run)).publish()
+
+    @staticmethod
+    def is_case_sensitive(options: SqlSinkOptions) -> bool:
+        return options.parsed_url.dialect.case_sensitive
+
+    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
+        await self._ensure_connected(task)
+        exists = await self._schemas.describe_table(self.options.table) is not None
+        keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False) if exists else ()
+        return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
+
+    async def read_content(self, task: str) -> SinkContent:
+        schema, name = self.options.schema, self.options.table
+        if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
+            return SinkContent()
+        db = await connect_database(self.context, allow_hidden_rows=True)
+        try:
+            exists = await db.describe_table(schema, name) is not None
+            has_rows = exists and bool(await db.fetch_rows(f"SELECT 1 FROM {db.quote_table(schema, name)} LIMIT 1"))  # noqa: S608 -- quoted
+            if await db.describe_table(schema, CLAIMS_TABLE) is None:  # the state tables must not be created yet
+                return SinkContent(has_records=has_rows, is_foreign=has_rows)
+        finally:
+            await db.close()
+        history, ownership = await self.read_history(task), self._ownership
+        is_own = ownership.has_claim(name, TableClaim.PUBLISHED) and not await self._verifier.has_other_count(name)
+        is_own = is_own and not await ownership.has_added_values(name)
+        is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_own)
+        return SinkContent(history=history, has_records=has_rows, is_foreign=is_foreign)
+
+    async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
+        """Leave out the columns that others have added: `read_content` notices their values."""
+        db = await self._ensure_connected(task)
+        name = self.options.table
+        await self._ownership.refresh_claims()
+        written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
+        table = await db.describe_table(self.options.schema, name)
+        columns = [db.quote_name(column.name) for field, column in index_columns(db, table).items() if field in written]
+        return await db.digest_table(self._schemas.quote_table(name), columns) if columns else ""
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored = await super().describe_copy(copy)
+        async with self._open_copy(copy) as table:
+            if table is None:
+                return msgspec.structs.replace(stored, repair_obstacle="its database does not exist; run the task")
+            return await table.describe_copy(stored)
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        async with self._open_copy(copy) as table:
+            if table is not None:
+                async with contextlib.aclosing(table.read_rows(selection)) as batches:
+                    async for batch in batches:
+                        yield batch
+
+    async def count_copy(self, copy: CopyContext) -> int:
+        async with self._open_copy(copy) as table:
+            return 0 if table is None else await table.count_rows()
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        await self._ensure_connected(copy.task)  # the state of the task must be complete
+        await self.shutdown()  # the pool may have no second connection
+        async with self._open_copy(copy, writes=True) as table:
+            assert table is not None
+            await table.ownership.refresh_claims()
+            return await table.repair_rows(repair)
+
+    @contextlib.asynccontextmanager
+    async def _open_copy(self, copy: CopyContext, *, writes: bool = False) -> AsyncGenerator[TableCopy | None, None]:
+        """Connect without creating anything. None: the file of the database is missing."""
+        options, name = self.options, self._name_table(Batch(copy.stream, [], None, None))
+        if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
+            yield None
+            return
+        db = await connect_database(self.context, target=f"{options.schema or ''}.{name}" if writes else "")
+        try:
+            state, schemas = StateTables(db, options.schema, copy.task, name), SchemaManager(db, self.context)
+            ownership = TableOwnership(db, state, schemas, copy.task)
+            yield TableCopy(db, state, schemas, ownership, copy, name, options.on_delete)
+        finally:
+            await db.close()
+
+    async def take_over(self, task: str) -> None:
+        async with (await self._ensure_connected(task)).transaction():
+            await self._state.remove_other_writers()
+            await self._ownership.take_over_table(self.options.table)
+
+    async def discard_unpublished(self, task: str) -> None:
+        if not (await self.read_content(task)).history.identity:
+            return
+        db, state = await self._ensure_connected(task), self._state
+        for run, name, staging in await state.select_rows(TABLES, "run, name, staging"):
+            if staging and not await state.select_rows(POSITIONS, "shard", run=run, published=PUBLISHED):
+                await self._ownership.drop_staging_table(name, staging)
+                async with db.transaction():
+                    for table in (POSITIONS, TABLES) if run != self._history.run else ():
+                        await state.modify_rows(table, "DELETE FROM {table} WHERE 1 = 1", run=run)
+
+    async def read_history(self, task: str) -> SinkHistory:
+        if self._db is None:
+            await self._ensure_connected(task)
+        else:
+            await self._load_history(self._db)
+        return self._history
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        async with (await self._ensure_connected(task)).transaction():
+            await self._state.upsert_row(IDENTITIES, {})  # so that there is a row to lock
+            await expand_receipt(self._ownership, self.options.table)
+            await self._state.upsert_row(IDENTITIES, {"identity": identity})
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        return await (await self._get_verifier(task)).verify_published(accept=accept)
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        verifier = await self._get_verifier(context.task)
+        async with verifier.db.combine_statements():
+            await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+            return await verifier.verify_shards(context, shards, discard=discard)
+
+    async def erase_records(self, erasure: Erasure) -> int:
+        await self._ensure_connected(erasure.task)
+        return await erase_rows(self._ownership, erasure)
+
+    async def find_remains(self, erasure: Erasure) -> list[str]:
+        await self._ensure_connected(erasure.task)
+        rows = await self._state.select_rows(POSITIONS, "position, high")
+        stored = ([msgspec.json.decode(text or "null") for text in row] for row in rows)
+        return [f"the table {POSITIONS}"] if any(erasure.occurs_in_checkpoint(*row) for row in stored) else []
+
+    async def shutdown(self) -> None:
+        self._clear_pending_records()
+        if self._mirror is not None:
+            await self._mirror.roll_back()
+        if self._db is not None:
+            await self._db.close()
+            self._db = None
+
+    async def _create_publisher(self, run: RunSummary) -> SqlPublisher:
+        db = await self._ensure_connected(run.task)
+        transfer = RowTransfer(db, self._schemas, self._ownership)
+        return SqlPublisher(
+            db, self._state, self._schemas, self._ownership, self._verifier, transfer, run, self.options.on_delete
+        )
+
+    async def _get_verifier(self, task: str) -> SqlVerifier:
+        await self._ensure_connected(task)
+        return self._verifier
+
+    async def execute_sql(self, script: str, seconds: float) -> None:
+        context = msgspec.structs.replace(self.context, options=msgspec.structs.replace(self.options, timeout=seconds))
+        db = await connect_database(context, target=self.options.table, pooled=False)
+        try:
+            if not await db.execute_script(script):
+                raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")
+        finally:
+            await db.close()
+
+    async def _ensure_connected(self, task: str) -> Database:
+        if self._db is None:
+            options = self.options
+            self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
+            self._db.hides_details = bool(self.context.site)
+            self._state = StateTables(self._db, options.schema, task, options.table, site=self.context.site)
+            self._schemas = SchemaManager(self._db, self.context)
+            self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
+            self._verifier = SqlVerifier(self._db, self._state, self._schemas)
+            try:
+                await self._load_state(self._db)
+            except Permanent as error:
+                if error.code != "source-missing":
+                    raise
+                if options.schema:
+                    await self._db.ensure_schema(options.schema)
+                await self._state.ensure_tables()
+                await self._ownership.ensure_claims_table()
+                await self._load_state(self._db)
+        return self._db
+
+    async def _load_state(self, db: Database) -> None:
+        """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
+        async with db.combine_statements():
+            await self._load_history(db)
+            await self._ownership.load_claims()
+
+    async def _load_history(self, db: Database) -> None:
+        async with db.combine_statements():
+            self._history = await self._verifier.read_history()
+            if is_receipt(self._history.identity):
+                await expand_receipt(self._ownership, self.options.table)
+                self._history = await self._verifier.read_history()
+
+    async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
+        """Store records and position in one transaction. `search`: find each row that the database refuses.
+
+        A search excludes the other shards. MySQL keeps the locks of statements that were undone, and these would make
+        the shards wait for each other.
+        """
+        context, state, db = self._context, self._state, await self._ensure_connected(self._context.task)
+        self._writer.forget_changed_values()
+        writes = [
+            write
+            for name, pending in self._pending.items()
+            for write in await self._writer.prepare_writes(name, pending, columnar=not search)
+        ]
+        async with db.transaction():
+            if search:
+                await state.select_rows(TARGETS, "run", db.for_update)
+            await state.check_fence(context)
+            stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
+            if not is_same_position(stored.position, expected):
+                raise PositionMoved(stored.position)
+            await db.make_constraints_immediate()
+            if refusals := await self._writer.write(writes, search=search):
+                raise _RolledBack(refusals)
+            stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
+            await state.write_checkpoint(context.run, context.shard, stored, self._status)
+
+    def _discard_refused_records(self, refusals: Sequence[RecordError]) -> RecordsRefused:
+        """Remove the refused records from those that wait for the commit."""
+        reasons, errors = {id(error.record): error for error in refusals}, []
+        for batch in (batch for pending in self._pending.values() for batch in pending.batches):
+            if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
+                batch.records = [record for record in batch.records if id(record) not in reasons]
+                errors += refused
+        self._count -= len(errors)
+        return RecordsRefused(errors)
+
+    def _clear_pending_records(self) -> None:
+        self._pending, self._count, self._bulk_count, self._size = {}, 0, 0, 0
+
+
+class _RolledBack(Exception):
+    """Ends a transaction in which the database has refused rows."""
+
+    def __init__(self, refusals: Sequence[RefusedWrite]) -> None:
+        self.refusals = refusals
+
+
+def _is_table_name(name: str) -> bool:
+    return bool(name) and name.isprintable() and not name.lower().startswith(_list_reserved_prefixes())
+
+
+def _list_reserved_prefixes() -> tuple[str, ...]:
+    return (*(prefix for dialect in load_dialects() for prefix in dialect.reserved_prefixes), "_collect_")

@@ -1,0 +1,211 @@
+"""The tables in which the sink keeps its state, alongside the user's tables in the same database.
+
+So records and position are stored in one transaction, and each record exactly once. `target` is the option `table`.
+
+    _collect_targets     (task, target): the newest run that opened it, and the run published last
+    _collect_positions   (task, target, run, shard): the position, how many records are stored, the highest value of
+                         the field that becomes the task's cursor, and whether the records are in the user's tables
+                         (STAGED, PUBLISHED). A position of NULL means that the records were discarded, because a newer
+                         run was published first
+    _collect_tables      (task, target, run, name): a table that the run fills, and the table that holds its records
+                         until they are published; "": the run writes into the user's table itself
+    _collect_counts      (task, target, name): how many rows a table must at least have; see `verify`
+    _collect_identities  (task, target): the identity of the task, which tells it from others with the same name; or
+                         a receipt, which stands for all state of a small task; see `receipts`
+
+Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
+from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
+from plugins.tables.positions import encode_position
+from plugins.tables.runs import rank_run
+
+TARGETS = "_collect_targets"
+POSITIONS = "_collect_positions"
+TABLES = STATE_TABLE_LIST
+COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
+_COLUMNS = {
+    TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
+    "published {name}, PRIMARY KEY (task, target)",
+    POSITIONS: "task {name}, target {name}, run {name}, shard {name}, position {text}, records {integer}, "
+    "high {text}, published {integer}, PRIMARY KEY (task, target, run, shard)",
+    TABLES: "task {name}, target {name}, run {name}, name {name}, staging {name}, "
+    "PRIMARY KEY (task, target, run, name)",
+    COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
+    IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
+}
+STREAM_PLACEHOLDER = "{stream}"
+SHARD_COLUMN = "_collect_shard"
+"""The column of a staging table that names the shard of each row."""
+DELETED_AT = "_deleted_at"
+"""The column of the user's table that has the time of a soft deletion."""
+STAGED, MOVING, PUBLISHED = range(3)
+"""Where the records of a shard are: in a staging table, on their way, or in the user's table."""
+NEW_CHECKPOINT = Checkpoint(committed_records=0)
+MAX_CREATE_ATTEMPTS = 5
+"""Attempts to create the tables."""
+SHARDS_PER_STATEMENT = 500
+"""Shards that one statement names."""
+
+
+class StateTables:
+    """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
+
+    def __init__(self, db: Database, schema: str | None, task: str, target: str, *, site: str = "") -> None:
+        self._db, self._site = db, site
+        self.target = target
+        self._scope = {"task": task, "target": target}
+        self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
+
+    async def ensure_tables(self) -> None:
+        """Create the tables if they are missing. Other shards may do so at the same moment."""
+        refusal = None
+        for last in (*[False] * MAX_CREATE_ATTEMPTS, True):
+            try:
+                await self._db.fetch_rows(f"SELECT 1 FROM {', '.join(self.quoted_names.values())} LIMIT 0")
+            except Permanent as error:
+                if error.code != "source-missing":
+                    raise
+                if last:
+                    raise refusal or error from None
+            else:
+                return
+            try:
+                async with self._db.combine_statements():
+                    for name, columns in _COLUMNS.items():
+                        definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
+                        await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
+            except CollectError as error:
+                refusal = error
+
+    async def claim_target(self, context: SinkContext) -> tuple[int, str] | None:
+        """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
+        await self.upsert_row(TARGETS, {})  # so that there is a row to lock
+        [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
+        if row[1] is not None:
+            _refuse_older_run(context, *row[:2])
+        await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
+        return await self._find_predecessor(context.generation) if row[3] is None else (row[2], row[3])
+
+    async def _find_predecessor(self, generation: int) -> tuple[int, str] | None:
+        """Return a run older than any other if an earlier generation has filled the table under another target.
+
+        That happens when a task starts over and its streams are separated or combined: the target is then either the
+        name of each table, or one pattern for all of them. The rows of that generation must be replaced.
+        """
+        if not generation:
+            return None
+        task, target = self._scope["task"], self._scope["target"]
+        where, values = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}", [task, target]
+        if STREAM_PLACEHOLDER not in target:
+            where, values = f"{where} AND name = {PLACEHOLDER}", [*values, target]
+        published = f"SELECT target FROM {self.quoted_names[TARGETS]} WHERE task = {PLACEHOLDER} AND published <> ''"
+        statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
+        return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None
+
+    async def claim_table(self, name: str) -> None:
+        """Raise Permanent if another task fills the table. Without a key, their rows could not be told apart."""
+        task = self._scope["task"]
+        if other := await self.find_other_writer(name):
+            raise Permanent(
+                f"table {name!r} of {self._db.label} belongs to task {other}, so task {task} cannot write there; "
+                "choose another table, or use mode upsert with a key",
+                code="table-taken",
+            )
+
+    async def find_other_writer(self, name: str) -> str:
+        """Return another task that fills the table, or "" if there is none."""
+        where = f"name = {PLACEHOLDER} AND task <> {PLACEHOLDER}"
+        statement = f"SELECT task FROM {self.quoted_names[TABLES]} WHERE {where} LIMIT 1"
+        rows = await self._db.fetch_rows(statement, name, self._scope["task"])
+        return rows[0][0] if rows else ""
+
+    async def remove_other_writers(self) -> None:
+        """Forget that other tasks fill the target, and let its rows count as a run that is older than any other."""
+        for name in self.quoted_names.values():
+            statement = f"DELETE FROM {name} WHERE task <> {PLACEHOLDER} AND target = {PLACEHOLDER}"
+            await self._db.execute(statement, *self._scope.values())
+        if await self.read_last_published_run() is None:
+            await self.upsert_row(TARGETS, {"published_generation": 0, "published": "0"})
+
+    async def check_fence(self, context: SinkContext) -> None:
+        """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
+        for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
+            _refuse_older_run(context, generation, run)
+
+    async def read_last_published_run(self, generation: int = 0) -> tuple[int, str] | None:
+        """Return generation and name of the run that was published last. `generation`: that of the next one."""
+        rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
+        return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else await self._find_predecessor(generation)
+
+    async def read_checkpoint(self, run: str, shard: str) -> Checkpoint | None:
+        """Read the checkpoint of a shard, or return None if the shard was never opened."""
+        rows = await self.select_rows(POSITIONS, "position, records, high", self._db.for_update, run=run, shard=shard)
+        if not rows:
+            return None
+        position, records, max_cursor = rows[0]
+        if position is None:
+            return NEW_CHECKPOINT
+        return Checkpoint(msgspec.json.decode(position), records, msgspec.json.decode(max_cursor))
+
+    async def write_checkpoint(self, run: str, shard: str, checkpoint: Checkpoint, status: int) -> None:
+        row = {
+            "run": run,
+            "shard": shard,
+            "position": encode_position(checkpoint.position),
+            "records": checkpoint.committed_records,
+            "high": encode_position(checkpoint.max_cursor),
+            "published": status,
+        }
+        await self.upsert_row(POSITIONS, row, "run", "shard")
+
+    async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
+        """Select the rows of a state table that belong to this task and target."""
+        text, values = self.build_where(**where)
+        return await self._db.fetch_rows(
+            f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}", *values
+        )
+
+    async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
+        """Insert or update a row. `key`: the columns of the primary key besides task and target."""
+        await self._db.upsert_row(self.quoted_names[table], {**self._scope, **row}, (*self._scope, *key))
+
+    async def list_tables(self) -> list[str]:
+        """List the user's tables that the task's runs have filled, sorted."""
+        return sorted({name for (name,) in await self.select_rows(TABLES, "name")})
+
+    async def modify_rows(self, table: str, action: str, **where: Any) -> None:
+        """Run an UPDATE or DELETE. `action` ends in a condition, and has {table} for the table."""
+        text, values = self.build_where(**where)
+        await self._db.execute(f"{action.format(table=self.quoted_names[table])} AND {text}", *values)
+
+    async def update_shard_status(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
+        """Change the status of these shards from `before` to `after`, such as STAGED to MOVING."""
+        for start in range(0, len(shards), SHARDS_PER_STATEMENT):
+            chunk = shards[start : start + SHARDS_PER_STATEMENT]
+            text, values = self.build_where(run=run, published=before)
+            update = f"UPDATE {self.quoted_names[POSITIONS]} SET published = {after} WHERE {text}"
+            await self._db.execute(f"{update} AND shard IN ({', '.join(PLACEHOLDER * len(chunk))})", *values, *chunk)
+
+    async def record_deletions(self, name: str, rows: int) -> None:
+        """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
+        where, values = self.build_where(name=name) if self._site else (f"name = {PLACEHOLDER}", [name])
+        update = f"UPDATE {self.quoted_names[COUNTS]} SET min_rows = min_rows - {rows:d}"
+        await self._db.execute(f"{update} WHERE {where}", *values)
+
+    def build_where(self, **fields: Any) -> tuple[str, list[Any]]:
+        """Build a condition on columns that have these values."""
+        fields = {**self._scope, **fields}
+        return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), [*fields.values()]
+
+
+def _refuse_older_run(context: SinkContext, generation: int, run: str) -> None:
+    if rank_run(generation, run) > rank_run(context.generation, context.run):
+        raise Permanent(f"run {context.run} was superseded by run {run}", code="superseded")

@@ -1,0 +1,384 @@
+"""Moves staged rows into the user's tables. Deletes the rows that a run replaces or has not seen, and erased rows."""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
+from plugins.sql.database import (
+    EVERY_ROW,
+    PLACEHOLDER,
+    TIME_KINDS,
+    Column,
+    Database,
+    ForeignKey,
+    SqlCondition,
+    TableChange,
+    TableSchema,
+    join_and,
+)
+from plugins.sql.writing import swap
+from plugins.sql.writing.constraints import (
+    check_foreign_key,
+    delete_rows,
+    find_incoming_foreign_keys,
+    find_referring_table,
+)
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
+from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
+from plugins.sql.writing.writer import RUN_COLUMN, OnDelete, build_soft_delete, name_key_table
+
+
+class RowTransfer:
+    """The changes that one publish makes to the user's tables. All but `prepare_tables` need its transaction."""
+
+    def __init__(self, db: Database, schemas: SchemaManager, ownership: TableOwnership) -> None:
+        self._db = db
+        self._schemas = schemas
+        self._ownership = ownership
+        self._staged: dict[str, tuple[str, list[Column]]] = {}
+        """A table of the user -> its staging table, and the columns that the task has written there."""
+        self.starts_over = False
+        self._keys: dict[str, list[str]] = {}
+        """A table of the user whose staging table is standalone -> its future primary key."""
+        self._redefined: dict[str, TableChange] = {}
+        """A table of the user -> its new types and key, which it gets when its old rows are gone."""
+
+    async def prepare_tables(self, tables: Sequence[Sequence[str]], *, starts_over: bool) -> None:
+        """Find the staged rows. `tables`: pairs of table and staging table. `starts_over`: in a new generation.
+
+        A database that cannot do it later, in the transaction, also changes the user's tables to hold these rows.
+        """
+        self.starts_over = starts_over
+        for name, staging in tables:
+            for table in (name, staging):  # a shard of this process may have described them
+                self._schemas.forget_table(table)
+            staged = await self._schemas.describe_columns(staging) if staging else {}
+            written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
+            if columns := [column for field, column in staged.items() if field in written and SHARD_COLUMN in staged]:
+                self._staged[name] = (staging, columns)
+                if (key := swap.read_standalone_key(self._ownership, name, staging)) is not None:
+                    self._keys[name] = [staged[field].name for field in key if field in staged]
+                if not (self._db.swaps_tables and name in self._keys):
+                    await self._fit_table(name)
+
+    async def swap_tables(self, *, replaces: bool, whole: bool) -> set[str]:
+        """Swap in the standalone staging tables where that is possible, and return the names of these tables.
+
+        `whole`: the publish takes all staged rows, and no more will come. The other tables are changed to hold them.
+        """
+        swapped = set()
+        for name, key in self._keys.items() if self._db.swaps_tables else ():
+            may_swap = whole and (replaces or await self._schemas.describe_table(name) is None)
+            if may_swap and await swap.try_swap(self._ownership, name, self._staged[name][0], key):
+                swapped.add(name)
+                del self._staged[name]
+            else:
+                await self._fit_table(name)
+        return swapped
+
+    async def _fit_table(self, name: str) -> None:
+        """Create or change a table of the user to hold its staged rows."""
+        for _ in range(MAX_ALTER_ATTEMPTS):
+            table, staged = await self._schemas.track_table(name), [column.field for column in self._staged[name][1]]
+            if (
+                table
+                and self.starts_over
+                and name in self._keys
+                and self._ownership.has_claim(name, TableClaim.PUBLISHED)
+            ):
+                await self._plan_redefinition(name, staged)
+            columns = staged if table is None else await self._list_changes(name, staged)
+            if not columns:
+                return
+            await self._ownership.claim_types(name, columns)
+            staging = await self._schemas.describe_table(self._staged[name][0])
+            await self._schemas.change_table(name, table, columns, staging.primary_key if staging and not table else ())
+        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+
+    async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
+        """Return the staged columns that the table lacks, or has in a narrower form."""
+        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        changes = []
+        for column in staged:
+            field = self._db.fold_case(column.name)
+            if (old := existing.get(field)) is None:
+                changes.append(column)
+            elif self._schemas.site:  # the table was fitted first, so it is at least as wide
+                if await self._schemas.would_round_integers(self._staged[name][0], old.field):
+                    problem = f"another site has made the column {old.name} of table {name} a float"
+                    raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
+            elif field not in fixed and name not in self._redefined:
+                # A column of integers that gets fractions becomes a float, or text if no number can hold both.
+                is_mixed = column.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
+                is_wider = is_mixed or types.widen_type(old.value_type, column.type) == column.type
+                nullable = old.nullable or (column.nullable and field not in await self._list_key_fields(name))
+                new = replace(column if is_wider else old.field, name=old.name, nullable=nullable)
+                changes += [new] if (new.native, new.nullable) != (old.native, old.nullable) else []
+        return changes
+
+    async def _list_key_fields(self, name: str) -> list[str]:
+        table = await self._schemas.describe_table(name)
+        return [*map(self._db.fold_case, table.primary_key)] if table else []
+
+    async def _plan_redefinition(self, name: str, staged: Sequence[Field]) -> None:
+        """Note the types and the key that a table of the task's own must get, because the task starts over."""
+        db, new = self._db, {self._db.fold_case(column.name): column for column in staged}
+        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        key = None if await self._list_key_fields(name) == [*map(db.fold_case, self._keys[name])] else self._keys[name]
+        columns = [
+            replace(column, name=old.name)
+            for field, old in existing.items()
+            for column in [new.get(field) or replace(old.field, nullable=True)]
+            if field not in fixed and (column.native, column.nullable) != (old.native, old.nullable)
+        ]
+        if (columns or key is not None) and new.keys() <= existing.keys():
+            await self._ownership.claim_types(name, columns)
+            self._redefined[name] = TableChange(columns, key, empty=True)
+        elif not new.keys() <= existing.keys():
+            self._redefined[name] = TableChange(())  # the new columns come first
+        else:
+            self._redefined.pop(name, None)
+
+    async def rebuild_tables(self, shards: SqlCondition) -> None:
+        """Give tables their new types in a database that cannot do so in a transaction. Call it before that begins.
+
+        A copy with the new types and the new rows takes the place of the table in one step. The transaction then
+        replaces these rows by themselves, so a crash at any point leaves a table that a repeated publish completes.
+        """
+        db, schemas = self._db, self._schemas
+        for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
+            staging, columns = self._staged[name]
+            references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
+            if any(references) or await db.has_triggers(schemas.schema, name):
+                raise Permanent(
+                    f"table {name!r} needs new types or a new key, but has foreign keys or triggers; drop these, "
+                    "run the task, and create them again",
+                    code="schema-changed",
+                )
+            new, old = f"{staging}_new", f"{staging}_old"
+            target, copy, gone = map(schemas.quote_table, (name, new, old))
+            await db.execute(f"DROP TABLE IF EXISTS {copy}, {gone}")
+            await db.execute(f"CREATE TABLE {copy} LIKE {target}")
+            await schemas.alter_table(new, await self._describe_existing_table(name), change)
+            listed, rows = (
+                db.quote_columns(column.name for column in columns),
+                self._build_staged_from_clause(name, shards),
+            )
+            await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
+            await db.execute(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
+            await schemas.drop_table(old)
+            schemas.forget_table(name)
+            del self._redefined[name]
+
+    async def _describe_existing_table(self, name: str) -> TableSchema:
+        table = await self._schemas.describe_table(name)
+        assert table is not None
+        return table
+
+    async def add_missing_keys(self) -> None:
+        """Give the tables whose rows were moved the primary keys that their staging tables did not have yet."""
+        for name, key in self._keys.items() if self._db.swaps_tables else ():
+            if name in self._staged and await self._ownership.is_own_table(name):
+                refusal = await swap.add_primary_key(self._ownership, name, key)
+                await swap.report_missing_key(self._ownership, name, key, refusal)
+
+    async def append_rows(self, shards: SqlCondition, keys: Mapping[str, Sequence[str]] | None = None) -> None:
+        """Add the staged rows of some shards. `shards`: a query for their names. `keys`: of the tables to upsert."""
+        names = [*self._staged]
+        for name in await find_incoming_foreign_keys(self._schemas, names) if len(names) > 1 else names:
+            await self._insert_staged_rows(name, shards, keys[name] if keys else ())
+
+    async def replace_rows(
+        self, names: Sequence[str], shards: SqlCondition, *, first: bool, keys: Mapping[str, Sequence[str]]
+    ) -> None:
+        """Replace the rows of these tables by their staged rows, if any. `first`: the task's first published run.
+
+        `keys`: table -> the key of its upsert, which may share a table. It cannot tell its own rows from the others
+        there, so it updates the rows with the same key and deletes none.
+        """
+        existing = [name for name in names if await self._schemas.describe_table(name) is not None]
+        references = await find_incoming_foreign_keys(self._schemas, existing)
+        merge_keys = {}
+        for name, referring in reversed(references.items()):
+            if (key := keys.get(name)) and await self._ownership.is_table_shared(name):
+                merge_keys[name] = key
+                continue
+            if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
+                await self._check_table_empty(name)
+            redefined = name in self._redefined and await self._try_redefine_table(name, referring, upserts=bool(key))
+            merge_keys[name] = () if redefined else await self._delete_replaced_rows(name, referring, shards)
+        for name in references:
+            if name in self._staged:
+                await self._insert_staged_rows(name, shards, merge_keys[name])
+
+    async def _try_redefine_table(self, name: str, keys: Sequence[ForeignKey], *, upserts: bool) -> bool:
+        """Empty a table and give it its new types. Returns False if that is not possible, but the old ones will do."""
+        change, table = self._redefined[name], await self._describe_existing_table(name)
+        if change.key and self._db.swaps_tables and not upserts:
+            change = change._replace(key=())  # see `add_missing_keys`
+        try:
+            async with self._db.savepoint():
+                await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
+                if change.columns or change.key or table.primary_key:
+                    await self._schemas.alter_table(name, table, change)
+        except Permanent as error:
+            pairs = [(table.columns[new.name].field, new) for new in change.columns]
+            holds = all(
+                types.widen_type(old.type, new.type) == old.type and old.nullable >= new.nullable for old, new in pairs
+            )
+            keeps_key = change.key is None or not table.primary_key
+            if error.code not in ("refused", "schema-changed") or not (holds and keeps_key):
+                raise
+            self._schemas.context.report_schema_change(
+                f"table {name} keeps its wider types, because a view or another table depends on it"
+            )
+            return False
+        return True
+
+    async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
+        """Delete or mark the rows that earlier runs wrote and this run has not seen."""
+        own, key_names = (
+            self._schemas.own_rows,
+            {name: name_key_table(self._ownership, name, run.key) for name in names},
+        )
+        key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
+        existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
+        for name, references in reversed((await find_incoming_foreign_keys(self._schemas, existing)).items()):
+            quoted_name, key_table = map(self._schemas.quote_table, (name, key_names[name]))
+            key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
+            same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
+            old = join_and([own, SqlCondition(f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}", (run.run,))])
+            unseen = SqlCondition(f"EXISTS (SELECT 1 FROM {key_table} WHERE {same} AND {old.text})", old.values)
+            where = join_and([own, unseen])
+            if on_delete == "delete":
+                await delete_rows(self._db, quoted_name, references, where)
+            else:
+                await self._db.execute(*build_soft_delete(self._db, quoted_name, where.text), *where.values)
+            await self._db.execute(f"DELETE FROM {key_table} WHERE {old.text}", *old.values)
+
+    async def _check_table_empty(self, table: str) -> None:
+        if await self._schemas.has_own_rows(table):
+            raise Permanent(
+                f"table {table!r} of {self._db.label} has rows from elsewhere, which a full run would delete; "
+                "choose another table, or empty this one and retry",
+                code="table-taken",
+            )
+
+    async def _delete_replaced_rows(
+        self, table: str, keys: Sequence[ForeignKey], shards: SqlCondition
+    ) -> Sequence[str]:
+        """Delete the rows of earlier runs.
+
+        Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
+        columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
+        """
+        quoted_name, where = self._schemas.quote_table(table), self._schemas.own_rows
+        key = await self._choose_merge_key(table, keys) if table in self._staged else ()
+        if key:
+            columns, same = await self._match_columns(table), []
+            for field in {*key, *(column for foreign_key in keys for column in foreign_key.referenced)} & {*columns}:
+                pair = (f"staged.{columns[field].quoted}", f"{quoted_name}.{self._db.quote_name(field)}")
+                same.append(" = ".join(pair))
+                if columns[field].kind == "text":
+                    same.append(" = ".join(map(self._db.exact_text.format, pair)))
+            rows = self._build_staged_from_clause(table, shards)
+            missing = SqlCondition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
+            where = join_and([where, missing])
+        await delete_rows(self._db, quoted_name, keys, where)
+        return key
+
+    async def _choose_merge_key(self, name: str, keys: Sequence[ForeignKey]) -> Sequence[str]:
+        """Choose a unique key that the task writes, if rows should be updated in place.
+
+        With a second unique index, two rows could not swap their values in place. So only a reference justifies that.
+        """
+        table, rules = await self._schemas.describe_table(name), await self._schemas.read_write_rules(name)
+        assert table is not None
+        own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
+        own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
+        has_others = any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
+        if (has_others and rules.unique_indexes <= 1) or await find_referring_table(
+            self._db, keys, self._schemas.own_rows
+        ):
+            columns = await self._match_columns(name)
+            return next((names for names in self._schemas.list_unique_keys(table) if {*names} <= {*columns}), ())
+        return ()
+
+    async def _insert_staged_rows(self, table: str, shards: SqlCondition, key: Sequence[str]) -> None:
+        """Copy the staged rows. With a `key`, update the rows that have it already."""
+        db, columns = self._db, await self._match_columns(table)
+        aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(columns.values()))
+        rows = f"SELECT * FROM (SELECT {aliased} {self._build_staged_from_clause(table, shards)}) AS moved WHERE 1 = 1"
+        frozen = (await self._schemas.read_write_rules(table)).frozen
+        end = db.build_upsert_clause([column for column in columns if column not in frozen], key) if key else ""
+        into = db.build_insert_prefix(self._schemas.quote_table(table), db.quote_columns(columns))
+        keys = await self._schemas.find_foreign_keys(table, incoming=False)
+        staged = SqlCondition(self._build_staged_from_clause(table, shards), shards.values)
+        recursive = any(foreign_key.parent == foreign_key.child for foreign_key in keys)
+        checkable = all({*foreign_key.columns} <= {*columns} for foreign_key in keys)
+        async with db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended:
+            await db.execute(f"{into} {rows} {end}", *shards.values)
+        for foreign_key in keys if suspended else ():
+            await check_foreign_key(db, foreign_key, staged)
+
+    async def _match_columns(self, name: str) -> Mapping[str, Column]:
+        """Map the names of the table's columns to the staged columns that fill them."""
+        known = await self._schemas.describe_columns(name)
+        return {known[self._db.fold_case(column.name)].name: column for column in self._staged[name][1]}
+
+    def _build_staged_from_clause(self, table: str, shards: SqlCondition) -> str:
+        staging = self._schemas.quote_table(self._staged[table][0])
+        return f"FROM {staging} AS staged WHERE staged.{self._db.quote_name(SHARD_COLUMN)} IN ({shards.text})"
+
+
+async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
+    """Delete records from the tables, the staging tables and the lists of keys. Returns the number of rows."""
+    db, state, schemas = ownership.db, ownership.state, ownership.schemas
+    tables = await state.select_rows(TABLES, "name, staging")
+    key_tables, total = {name_key_table(ownership, name) for name, _ in tables}, 0
+    for name in sorted(key_tables | {name for row in tables for name in row if name}):
+        if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
+            continue
+        where = _where_erasure_age(db, column, erasure) if erasure.before else _where_erasure_value(db, column, erasure)
+        rows = f"FROM {schemas.quote_table(name)} WHERE {where.text}"
+        async with db.transaction():
+            [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
+            if count and not erasure.plan:
+                await _subtract_erased_rows(db, state, name, SqlCondition(rows, where.values), int(count))
+                if erasure.before:  # retention must not cascade into other tables
+                    references = await schemas.find_foreign_keys(name, incoming=True)
+                    await delete_rows(db, schemas.quote_table(name), references, where)
+                else:
+                    await db.execute(f"DELETE {rows}", *where.values)
+        total += 0 if name in key_tables else int(count)
+    return total
+
+
+async def _subtract_erased_rows(db: Database, state: StateTables, table: str, rows: SqlCondition, count: int) -> None:
+    """Lower the counts that `plugins.sql.writing.verify` checks. Otherwise the erased rows would be collected again."""
+    await state.record_deletions(table, count)
+    for (run,) in await state.select_rows(TABLES, "run", staging=table):
+        column = db.quote_name(SHARD_COLUMN)
+        statement = f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}"
+        for shard, erased in await db.fetch_rows(statement, *rows.values):
+            lower = f"UPDATE {{table}} SET records = records - {erased:d} WHERE published = {STAGED}"
+            await state.modify_rows(POSITIONS, lower, run=run, shard=shard)
+
+
+def _where_erasure_value(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
+    placeholders = ", ".join(PLACEHOLDER * len(erasure.values))
+    return SqlCondition(f"{db.exact_text.format(column.quoted)} IN ({placeholders})", erasure.values)
+
+
+def _where_erasure_age(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
+    if db.typed and column.kind in TIME_KINDS:
+        placeholder, value = db.bind_value(column, erasure.before)
+        return SqlCondition(f"{column.quoted} < {placeholder}", (value,))
+    if db.typed and column.kind != "text":
+        raise Permanent(f"column {column.name} is {column.type}; name a field with times", code="options")
+    text = db.exact_text.format(column.quoted)
+    return SqlCondition(f"{text} LIKE {PLACEHOLDER} AND {text} < {PLACEHOLDER}", ("____-__-__%", erasure.cutoff_day))

@@ -1,0 +1,158 @@
+"""Reports what the database still has of a task's runs; see `collect_node.plugin.Sink`.
+
+A restore or a failover takes the state tables back together with the records, so the state tables reveal it. A table
+that was dropped, truncated or restored alone leaves them as they are. To notice that, each publish records how many
+rows each table has, and the sink lowers that number whenever it deletes rows. Counting stops at `MAX_VERIFIED_ROWS`,
+so that it costs the same for any larger table. A site counts its own rows only.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+
+import msgspec
+
+from collect_node.plugin import Position, SinkContext, SinkHistory
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node.plurals import format_count
+from plugins.sql.database import PLACEHOLDER
+from plugins.sql.writing.schema_manager import SinkPart
+from plugins.sql.writing.state import (
+    COUNTS,
+    IDENTITIES,
+    POSITIONS,
+    PUBLISHED,
+    SHARD_COLUMN,
+    STAGED,
+    TABLES,
+    TARGETS,
+)
+
+
+class SqlVerifier(SinkPart):
+    """Compares the state tables of one task with the tables that hold its records."""
+
+    async def read_history(self) -> SinkHistory:
+        identities = await self.state.select_rows(IDENTITIES, "identity")
+        targets = await self.state.select_rows(TARGETS, "published_generation, published")
+        generation, run = targets[0] if targets else (None, None)
+        return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
+
+    async def record_counts(self) -> None:
+        """Record the present size of the task's tables. Needs a transaction."""
+        await self.state.select_rows(COUNTS, "name", self.db.for_update)  # wait for an erasure that is deleting rows
+        for name in await self.state.list_tables():
+            row = {"name": name, "min_rows": await self._count_rows(name)}
+            await self.state.upsert_row(COUNTS, row, "name")
+
+    async def raise_count(self, name: str, limit: int) -> None:
+        """Record that a table has grown, counting up to `limit` rows. A loss stays visible. Needs a transaction."""
+        recorded = await self.state.select_rows(COUNTS, "min_rows", name=name)
+        if not recorded or recorded[0][0] < limit:
+            rows = max([await self._count_rows(name, limit), *(count for (count,) in recorded)])
+            await self.state.upsert_row(COUNTS, {"name": name, "min_rows": rows}, "name")
+
+    @contextlib.asynccontextmanager
+    async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
+        """Note the rows that the block deletes from these tables, which other tasks may share. Needs a transaction."""
+        before = {name: await self._count_rows(name) for name in names}
+        yield
+        for name, rows in before.items():
+            await self.state.record_deletions(name, max(0, rows - await self._count_rows(name)))
+
+    async def verify_published(self, *, accept: bool) -> str:
+        async with self.db.transaction():
+            if accept:
+                await self.record_counts()
+                return ""
+            # The lock keeps the sink from deleting rows between the two reads.
+            counts = await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update)
+            for name, expected in counts:
+                if (rows := await self._count_rows(name)) < expected:
+                    return await self._describe_problem(
+                        name, f"has {format_count(rows, 'row')}, but had at least {expected:,}"
+                    )
+            return "" if counts else await self._verify_uncounted_tables()
+
+    async def has_other_count(self, name: str) -> bool:
+        """Check whether the table has more or fewer rows than at the last publish."""
+        return any(
+            [await self._count_rows(name) != rows for (rows,) in await self.state.select_rows(COUNTS, "min_rows")]
+        )
+
+    async def _verify_uncounted_tables(self) -> str:
+        """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
+        names = await self.state.list_tables()
+        shards = await self.state.select_rows(POSITIONS, "records", published=PUBLISHED)
+        if len(names) == 1 and any(records for (records,) in shards):
+            return await self._describe_problem(names[0], "")
+        return ""
+
+    async def _describe_problem(self, name: str, problem: str) -> str:
+        problem = problem if await self.schemas.describe_table(name) else "does not exist"
+        return problem and f"table {name!r} of {self.db.label} {problem}"
+
+    async def _count_rows(self, name: str, limit: int = MAX_VERIFIED_ROWS) -> int:
+        if await self.schemas.describe_table(name) is None:
+            return 0
+        own = self.schemas.own_rows
+        first_rows = f"SELECT 1 AS one FROM {self.schemas.quote_table(name)} WHERE {own.text} LIMIT {limit}"
+        [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows", *own.values)
+        return int(count)
+
+    async def verify_shards(
+        self, context: SinkContext, shards: Sequence[str], *, discard: bool
+    ) -> Mapping[str, Position]:
+        wanted = set(shards)
+        async with self.db.transaction():
+            await self.state.read_last_published_run()  # locks out commits, and a publish that drops the staging tables
+            rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
+            staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
+            positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
+            if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
+                return positions
+            staging = [*map(self.schemas.quote_table, await self._list_written_tables(context.run))]
+            staged = await self._count_staged_rows(staging)
+            damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
+            for shard in sorted(damaged) if discard else ():
+                await self._discard_shard(context.run, shard, staging)
+        return {shard: position for shard, position in positions.items() if shard not in damaged}
+
+    async def restart_emptied_upsert(self, context: SinkContext, *, deletes: bool) -> None:
+        """Forget the positions of an upsert whose tables were dropped or truncated since it committed records.
+
+        Call it before each shard, because the next commit fills the table again and hides the loss. A wrong alarm only
+        repeats upserts. `deletes`: the run itself may have deleted all rows.
+        """
+        if context.mode != "upsert" or context.consumed or context.changes:
+            return
+        run, values = self.state.build_where(run=context.run)
+        committed = f"FROM {self.state.quoted_names[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
+        if not await self.db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
+            return
+        for table in await self._list_written_tables(context.run):
+            if deletes or await self.schemas.has_own_rows(table):
+                return
+        async with self.db.transaction():
+            if await self.state.read_last_published_run() != (context.generation, context.run):
+                await self.db.execute(f"DELETE {committed}", *values)
+
+    async def _list_written_tables(self, run: str) -> list[str]:
+        """Return the names of the existing tables into which the run writes."""
+        names = [staging or name for name, staging in await self.state.select_rows(TABLES, "name, staging", run=run)]
+        return [name for name in names if await self.schemas.describe_table(name)]
+
+    async def _count_staged_rows(self, staging_tables: Sequence[str]) -> Counter[str]:
+        column, counts = self.db.quote_name(SHARD_COLUMN), Counter[str]()
+        for table in staging_tables:
+            for shard, count in await self.db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
+                counts[shard] += count
+        return counts
+
+    async def _discard_shard(self, run: str, shard: str, staging: Sequence[str]) -> None:
+        for table in staging:
+            await self.db.execute(
+                f"DELETE FROM {table} WHERE {self.db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
+            )
+        await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)

@@ -1,0 +1,690 @@
+"""Makes the records of a shard fit the tables, and writes them there.
+
+An upsert that deletes or marks vanished rows also notes which run wrote each key last, in a table of its
+own. So the publish of a full run finds the rows that the run did not see, and leaves rows from elsewhere alone.
+"""
+# ruff: noqa: S608 -- identifiers are quoted, values are parameters
+
+import contextlib
+import dataclasses
+import hashlib
+import operator
+import random
+import re
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Field,
+    Permanent,
+    Record,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    Schema,
+    SinkContext,
+)
+from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.types import NULL, TEXT, Type
+from collect_node.plugin.values import to_json_value
+from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
+from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_staging_check
+from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
+from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SinkPart
+from plugins.sql.writing.state import DELETED_AT, SHARD_COLUMN, TABLES
+from plugins.sql.writing.swap import plan_swap
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+OnDelete = Literal["keep", "delete", "soft_delete"]
+RUN_COLUMN = "_collect_run"
+"""The column of the table of keys that names the run."""
+MAX_REFUSALS = 1000
+"""Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
+ROWS_PER_STATEMENT = 500
+"""Rows that one statement names."""
+
+
+class PendingRecords(msgspec.Struct):
+    """The batches for one table that wait for the commit. Consecutive lists of records with one schema are joined."""
+
+    batches: list[Batch] = []
+
+    def add_batch(self, batch: Batch) -> None:
+        last = self.batches[-1] if self.batches else None
+        if isinstance(batch.records, Columns):
+            self.batches.append(replace(batch))
+        elif last is not None and isinstance(last.records, list) and last.schema == batch.schema:
+            last.records += batch.records
+        else:
+            self.batches.append(replace(batch, records=[*batch.records]))
+
+
+class TableWrite(msgspec.Struct, frozen=True):
+    """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns.
+
+    `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
+    values were converted for.
+    """
+
+    name: str
+    records: Sequence[Record]
+    values: ColumnValues
+    deleted: bool = False
+    tracks_keys: bool = False
+    table: "pa.Table | None" = None
+    columns: Mapping[str, Column] = {}
+
+    def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
+        """Return the same write with some of its rows."""
+        values = {field: [column[index] for index in indexes] for field, column in self.values.items()}
+        records = self.records if isinstance(self.records, list) else [*self.records]
+        return replace(self, records=[records[index] for index in indexes], values=values)
+
+
+class RefusedWrite(NamedTuple):
+    """A write, and the database's reason to refuse it."""
+
+    write: TableWrite
+    error: Permanent
+
+
+class Destination(msgspec.Struct):
+    """The table that a run fills for a table of the user: a staging table, or that table itself.
+
+    `references`: the foreign keys that refer to it. `prepared`: a staging table was created, and `check` was set.
+    `standalone`: it is a staging table that will take the place of the user's table; see `plugins.sql.writing.swap`.
+    """
+
+    table: str
+    prepared: bool = False
+    standalone: bool = False
+    check: StagingCheck | None = None
+    references: Sequence[ForeignKey] = ()
+
+
+@dataclasses.dataclass(eq=False)
+class ShardWriter(SinkPart):
+    """Writes the records of one shard.
+
+    `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `table_per_stream`: each
+    stream has its own table. `starts_over`: the run is of a new generation, so the table gets new types.
+    """
+
+    ownership: TableOwnership
+    context: SinkContext
+    staged: bool
+    replaces: bool
+    table_per_stream: bool
+    on_delete: OnDelete
+    starts_over: bool = False
+
+    def __post_init__(self) -> None:
+        self._key = self.context.key if self.context.mode == "upsert" else ()
+        self._destinations: dict[str, Destination] = {}
+        self._fitter = TableFitter(self.db, self.state, self.schemas, self.ownership)
+        self._changed_values = Counter[tuple[str, str]]()
+
+    def bypass_staging(self) -> "ShardWriter":
+        """Return a writer that fills the user's tables itself. It knows the destinations that are open."""
+        writer = dataclasses.replace(self, staged=False)
+        writer._destinations = {name: Destination(name) for name in self._destinations}  # noqa: SLF001 -- our copy
+        return writer
+
+    def validate_records(self, records: Sequence[Record]) -> int:
+        """Return the approximate size of the records. Raises RecordError if no table can hold one."""
+        if isinstance(records, Columns) and self._has_valid_columns(records.table):
+            return int(records.table.nbytes)
+        try:
+            text = to_json([*records])
+        except (TypeError, ValueError, OverflowError):
+            text = b""
+        names = set[str]().union(*records)
+        keys = {type(record.get(field)) for field in self.context.key for record in records}
+        suspect = keys & {list, dict, type(None)} or not all(map(is_column_name, names))
+        if not text or suspect or self.db.may_refuse_values(records, text):
+            for record in records:
+                self._validate_record(record)
+        return len(text) or sum(len(str(record)) for record in records)
+
+    def _has_valid_columns(self, table: "pa.Table") -> bool:
+        names = table.column_names
+        keyed = all(
+            name in names and not table[name].null_count and not table[name].type.num_fields
+            for name in self.context.key
+        )
+        return keyed and all(map(is_column_name, names))
+
+    def _validate_record(self, record: Record) -> None:
+        for field in self.context.key:
+            if isinstance(record.get(field), list | dict | None):
+                reason = f"the key field {field!r} is missing, null, a list or an object"
+                raise RecordError(record, reason, code="key")
+        for name, value in record.items():
+            if not is_column_name(name):
+                raise RecordError(record, f"{name!r} is not a valid column name", code="column")
+            try:
+                to_json(to_json_value(value))
+                reason = self.db.explain_refusal(value)
+            except (TypeError, ValueError, OverflowError) as error:
+                reason = f"cannot be stored: {error}"
+            if reason:
+                raise RecordError(record, f"the value in {name!r} {reason}", code="value")
+
+    async def open_destination(self, name: str) -> Destination:
+        """Return the table that this run fills for a table of the user. Raises Permanent if another task owns it."""
+        if name not in self._destinations:
+            task, run = self.context.task, self.context.run
+            staging = name_staging_table(task, run, name) if self.staged else ""
+            self.schemas.check_column_names(name, ())
+            if self._key and not self.schemas.site:
+                await self.ownership.record_existing_rows(name)
+            if not self._key and (reason := await self.db.explain_missing_rollback(self.schemas.schema, name)):
+                self.schemas.context.warn(f"a crash can store records twice: {reason}")
+            async with self.db.transaction():
+                if not (self._key or self.schemas.site):
+                    await self.state.claim_table(name)
+                await self.ownership.add_claim(name, TableClaim.OPENED)
+                row = {"run": run, "name": name, "staging": staging}
+                await self.state.upsert_row(TABLES, row, "run", "name")
+            self._destinations[name] = Destination(staging or name)
+        return self._destinations[name]
+
+    async def create_empty_table(self, name: str, schema: Schema) -> None:
+        """Give an empty stream its table, or its new types. If types are missing, the first record must choose them."""
+        await self.open_destination(name)
+        names = [field.name for field in schema.fields]
+        typed = all(field.type != NULL or self.db.choose_column(field).native for field in schema.fields)
+        if typed and {*self._key} <= {*names} and all(map(is_column_name, names)):
+            await self._fit_batch(name, Batch("", [], None, None, schema=schema))
+
+    async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
+        """Make the tables fit the records, and return the writes in their order. Call it outside of transactions.
+
+        `columnar`: `Columns` may be written as they are. Raises RecordsRefused for records that do not fit.
+        """
+        destination, before = await self.open_destination(name), self._changed_values
+        while True:
+            self._changed_values = before.copy()
+            writes = [
+                write
+                for batch in pending.batches
+                for write in await self._prepare_batch(name, batch, columnar=columnar)
+            ]
+            now = await self.schemas.describe_columns(destination.table) if writes else {}
+            if all(column.native == now[field].native for write in writes for field, column in write.columns.items()):
+                return writes  # otherwise a later batch has changed the type of a column
+
+    def report_changed_values(self) -> None:
+        """Tell the user of the values in the prepared writes that are not stored exactly. Call it after the commit."""
+        for (field, reason), count in self._changed_values.items():
+            self.schemas.context.count_changed_values(field, reason, count)
+        self.forget_changed_values()
+
+    def forget_changed_values(self) -> None:
+        self._changed_values = Counter()
+
+    @property
+    def has_changed_values(self) -> bool:
+        return bool(self._changed_values)
+
+    async def _prepare_batch(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
+        earlier, deleted, current = _sort_changes(batch.records, self._key)
+        writes = [] if self.on_delete == "delete" else await self._prepare_rows(name, replace(batch, records=earlier))
+        if deleted:
+            writes += await self._prepare_deletions(name, replace(batch, records=deleted))
+        return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
+
+    async def _prepare_deletions(self, name: str, batch: Batch) -> list[TableWrite]:
+        destination = self._destinations[name]
+        if self.on_delete == "delete":
+            if await self.schemas.describe_table(destination.table) is None:
+                return []
+            if not self.staged:
+                destination.references = await self.schemas.find_foreign_keys(name, incoming=True)
+        values = (await self._fit_batch(name, batch, partial=True)).values
+        columns = await self.schemas.describe_columns(destination.table)
+        return [TableWrite(name, batch.records, values, deleted=True, columns=columns)]
+
+    async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
+        """Write all rows that the database accepts, and return the others. Needs a transaction.
+
+        Without `search`, the first write that is refused is returned as a whole. Then roll the transaction back.
+
+        A search cuts such a write in halves until the bad rows are alone, and stops at `MAX_REFUSALS`. A refused row
+        may only have come too early, such as a child before its parent. So the refused rows are tried again for as long
+        as one of them succeeds.
+        """
+        await self._require_unchanged_tables(writes)
+        refusals: list[RefusedWrite] = []
+        for write in writes:
+            if search:
+                await self._bisect_write(write, refusals)
+            elif error := await self._try_write(write, undo=False):
+                return [RefusedWrite(write, error)]
+        while 0 < len(refusals) < MAX_REFUSALS:
+            before, refusals = refusals, []
+            for refusal in reversed(before):
+                await self._bisect_write(refusal.write, refusals)
+            if len(refusals) == len(before):
+                break
+        return refusals
+
+    async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
+        """Raise Retryable if the values were converted for other types than the columns have now."""
+        for table in {self._destinations[write.name].table for write in writes}:
+            await self.db.share_definition(self.schemas.quote_table(table))
+            if not await self.schemas.is_table_current(table):
+                raise Retryable(f"{self.db.label}: another shard has changed the table {table}", code="conflict")
+
+    async def _prepare_rows(self, name: str, batch: Batch, *, columnar: bool = False) -> list[TableWrite]:
+        """Return the writes that insert or update the records of a batch.
+
+        A field that the task has written before and that a record lacks becomes NULL. If its column is NOT NULL and has
+        a default, it gets the default; the statement must then leave the column out.
+        """
+        if not batch.records:
+            return []
+        table, fitted = self._destinations[name].table, await self._fit_batch(name, batch, columnar=columnar)
+        names = fitted.table.column_names if fitted.table is not None else [*fitted.values]
+        if (
+            tracks_keys := bool(self._key)
+            and self.on_delete != "keep"
+            and not (self.context.changes or CHANGE in names)
+        ):
+            key_table = name_key_table(self.ownership, name, self._key)
+            await self.schemas.ensure_key_table(key_table, name if self.schemas.site else table, self._key, RUN_COLUMN)
+        rules, columns = await self.schemas.read_write_rules(name), await self.schemas.describe_columns(table)
+        given = {self.db.fold_case(field): field for field in names}
+        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
+        fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
+        write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
+        optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
+        if fitted.table is not None:
+            if {*optional} <= {*names} and (rows := self._complete_table(fitted.table, fields)) is not None:
+                return [replace(write, table=rows)]
+            return await self._prepare_rows(name, batch)
+        write = replace(
+            write, values={field: fitted.values.get(field, [None] * len(batch.records)) for field in fields}
+        )
+        write = _keep_last_record_per_key(write, self._key) if self._key else write
+        return _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
+
+    def _complete_table(self, table: "pa.Table", fields: Mapping[str, Column]) -> "pa.Table | None":
+        """Return the Arrow columns for these fields, or None if the database does not take them as they are."""
+        from collect_node.plugin.arrow import build_array
+
+        for field in fields.keys() - table.column_names:
+            table = table.append_column(field, build_array([None] * len(table), fields[field].value_type))
+        table = table.select([*fields])
+        return table if self.db.can_insert_table([*fields.values()], table) else None
+
+    async def _fit_batch(
+        self, name: str, batch: Batch, *, columnar: bool = False, partial: bool = False
+    ) -> FittedBatch:
+        """Change the destination to hold a batch, and return its converted values."""
+        destination, records = await self.open_destination(name), batch.records
+        known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
+        if known is None:
+            self.schemas.assume_missing(name)
+        given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
+        extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
+        computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
+        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
+        await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
+        constrained = self.context.mode != "append" and not (self.schemas.context.legacy or self.context.mixes_streams)
+        key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
+        key = key if {*key} <= names else ()
+        if key and not self.context.key and not isinstance(records, Columns):
+            _refuse_null_keys(records, key)
+        if constrained and known is not None and (self.schemas.site or not self.starts_over):
+            await self._require_same_key(name, known, key)
+        if self.staged and not (destination.prepared or self.schemas.site):
+            await self._prepare_staging(name, known, key)
+        plan = TablePlan(
+            name=name,
+            table=destination.table,
+            key=key,
+            unique=bool(self._key),
+            defers_key=self.staged and not self._key and (self.db.swaps_tables or not destination.standalone),
+            standalone=destination.standalone,
+            constrained=constrained,
+            inherits=self.staged and not (self.starts_over and destination.standalone),
+            extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
+        )
+        fit = self._fit_shared_table if self.staged and self.schemas.site else self._fit_table
+        fitted = await fit(plan, batch, columnar=columnar, partial=partial)
+        if self.staged and not destination.prepared:
+            await self._choose_staging_check(name)
+        self._changed_values += fitted.changed
+        return fitted
+
+    async def _fit_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
+        try:
+            return await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
+        except Permanent as error:
+            if (self.context.changes or self.schemas.site) and error.code == "schema-changed":
+                raise self._explain_changed_type(plan.name, error) from error
+            raise
+        finally:
+            self.schemas.forget_if_missing(plan.table)
+
+    async def _fit_shared_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
+        """Fit the table that all sites share, and then let the staging table of this site follow it."""
+        name, staging = plan.name, plan.table
+        extra = tuple(field for field in plan.extra if field.name != SHARD_COLUMN)
+        plan = replace(plan, table=name, defers_key=False, inherits=False, extra=extra)
+        fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
+        if not self._destinations[name].prepared and (table := await self.schemas.describe_table(name)):
+            await self._copy_table(name, table)
+            if not await self.schemas.is_table_current(name):  # the copy may have wider types
+                fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
+        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
+        await self.schemas.follow_table(name, staging, written, self._key)
+        return fitted
+
+    def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
+        """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
+        problem = f"table {name}: {error}"
+        if self.schemas.site:  # a full refresh does not change the types of a shared table
+            remedy = "Other sites share that column; to change its type, alter the table by hand."
+            problem = re.sub(r"To replace the copy with the new type, .*?\.", remedy, problem)
+        elif self.context.mode == "append":
+            remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
+            problem = f"{problem.partition(' To replace the copy')[0]} {remedy}"
+        return Permanent(problem, code=error.code)
+
+    async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
+        old = table.primary_key
+        differs = old and key and {*map(self.db.fold_case, old)} != {*map(self.db.fold_case, key)}
+        if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
+            if self.schemas.site:
+                raise build_site_key_error(name, key)
+            raise Permanent(
+                f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}). To "
+                f"replace the copy with the new key, run `{self.schemas.context.refresh_command}`. To keep the old "
+                f"key, give the sink key = {msgspec.json.encode(old).decode()}",
+                code="schema-changed",
+            )
+
+    async def _prepare_staging(self, name: str, table: TableSchema | None, key: Sequence[str]) -> None:
+        """Decide whether the staging table will take the place of the user's table. Otherwise it begins as a copy."""
+        destination = self._destinations[name]
+        destination.standalone = await plan_swap(
+            self.ownership, name, destination.table, key, replaces=self.replaces, starts_over=self.starts_over
+        )
+        if table is not None and not destination.standalone:
+            await self._copy_table(name, table)
+
+    def _find_unwritten_columns(self, table_name: str, table: TableSchema) -> set[str]:
+        written = self.ownership.get_claimed_columns(table_name, TableClaim.WROTE)
+        return {column for column in table.columns if self.db.fold_case(column) not in written}
+
+    async def _copy_table(self, name: str, table: TableSchema) -> None:
+        """Create the staging table as a copy of the user's table.
+
+        The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
+        """
+        rules, unwritten = await self.schemas.read_write_rules(name), self._find_unwritten_columns(name, table)
+        if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
+            corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
+            await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
+
+    async def _choose_staging_check(self, table: str) -> None:
+        """Choose the checks that the staging table cannot make itself."""
+        destination, rules = self._destinations[table], await self.schemas.read_write_rules(table)
+        staging = await self.schemas.describe_table(destination.table)
+        if destination.standalone or staging is None or await self.schemas.describe_table(table) is None:
+            destination.prepared = True
+            return
+        final = {column for column in staging.columns if column.lower() not in rules.assigned}
+        destination.check = await plan_staging_check(
+            self.schemas,
+            table,
+            destination.table,
+            columns=final - (self._find_unwritten_columns(table, staging) & rules.defaulted - rules.generated),
+            appends=not self.replaces,
+            is_filled=self._may_receive_rows,
+        )
+        if destination.check is not None:
+            await self.schemas.add_batch_column(destination.table)
+            await self.schemas.track_table(destination.table)
+        destination.prepared = True
+
+    async def _may_receive_rows(self, quoted_name: str) -> bool:
+        """Tell whether the run may bring rows for this table too. They are not there before it is published."""
+        if not self.table_per_stream:
+            return False
+        if quoted_name in map(self.schemas.quote_table, await self.state.list_tables()):
+            return True
+        return not await self.db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")
+
+    async def _try_write(self, write: TableWrite, *, undo: bool = True) -> Permanent | None:
+        """Apply a write, or return the reason why it is refused. Without `undo`, the caller must then roll back."""
+        try:
+            async with self.db.savepoint() if undo else contextlib.nullcontext():
+                await (self._apply_delete(write) if write.deleted else self._apply_insert(write))
+        except Permanent as error:
+            if error.code not in ("value", "refused"):
+                raise
+            return error
+        return None
+
+    async def _bisect_write(self, write: TableWrite, refusals: list[RefusedWrite]) -> None:
+        if len(refusals) >= MAX_REFUSALS or (error := await self._try_write(write)) is None:
+            return
+        if (count := len(write.records)) == 1:
+            refusals.append(RefusedWrite(write, error))
+        else:
+            await self._bisect_write(write.select_rows(range(count // 2)), refusals)
+            await self._bisect_write(write.select_rows(range(count // 2, count)), refusals)
+
+    async def _require_latest_version(self, write: TableWrite) -> None:
+        """Raise Permanent if a replayed dead letter would overwrite a row that a later run has stored."""
+        db, table, version = self.db, self._destinations[write.name].table, self.context.version_field
+        columns = await self._find_columns(table, [*self._key, version])
+        encoded = [self._encode_column(columns[field], write.values[field]) for field in (*self._key, version)]
+        for *key, value in (row for row in zip(*encoded, strict=True) if row[-1] is not None):
+            where = match_keys(db, [columns[field] for field in self._key], [key], db.bind_encoded)
+            placeholder, bound = db.bind_encoded(columns[version], value)
+            condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
+            statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
+            if await db.fetch_rows(statement, *where.values, bound):
+                reason = (
+                    f"the table has this row with a later {version}; discard it with `collect task errors --discard`"
+                )
+                raise Permanent(reason, code="refused")
+
+    async def _apply_insert(self, write: TableWrite) -> None:
+        destination = self._destinations[write.name]
+        if self._key and self.context.version_field in write.values:
+            await self._require_latest_version(write)
+        batch, constants = random.getrandbits(63), dict[str, Any]()
+        if self.staged:
+            constants[SHARD_COLUMN] = self.context.shard
+        if destination.check is not None:
+            constants[BATCH_COLUMN] = batch
+        rules = await self.schemas.read_write_rules(write.name)
+        written = self.ownership.get_claimed_columns(write.name, TableClaim.WROTE)
+        reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
+        names = await self._insert_values(destination.table, write, constants, reset=reset, frozen=rules.frozen)
+        if destination.check is not None:
+            await destination.check.verify_batch(
+                self.db, batch, await self._find_publishable_columns(write.name, names)
+            )
+        if write.tracks_keys:
+            if write.table is None:
+                keys = replace(write, values={field: write.values[field] for field in self._key})
+            else:
+                keys = replace(write, table=write.table.select([*self._key]))
+            await self._insert_values(
+                name_key_table(self.ownership, write.name, self._key), keys, {RUN_COLUMN: self.context.run}
+            )
+
+    async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
+        """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""
+        staged = await self._find_columns(self._destinations[table].table, fields)
+        fixed = await self.ownership.find_fixed_columns(table)
+        return [
+            field
+            for field, column in (await self._find_columns(table, fields)).items()
+            if self.db.fold_case(field) in fixed or column.native == staged[field].native
+        ]
+
+    async def _insert_values(
+        self,
+        table: str,
+        write: TableWrite,
+        constants: Mapping[str, Any],
+        *,
+        reset: Sequence[str] = (),
+        frozen: Container[str] = (),
+    ) -> list[str]:
+        """Insert or update rows, and return the names of the columns that got values. `constants`: equal in all rows.
+
+        An update also sets the columns `reset`, to their defaults if they have no values. It never sets those `frozen`.
+        """
+        rows, count = write.table, len(write.records)
+        columns = await self._find_columns(table, [*(write.values if rows is None else rows.column_names), *constants])
+        names, defaults = [column.name for column in columns.values()], await self._find_columns(table, reset)
+        updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
+        on_conflict = self.db.build_upsert_clause(updated, self._key) if self._key else ""
+        if rows is None:
+            values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
+            encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
+            await self.db.insert_rows(self.schemas.schema, table, encoded, on_conflict)
+            return names
+        import pyarrow as pa
+
+        for field, value in constants.items():
+            rows = rows.append_column(field, pa.repeat(value, count))
+        await self.db.insert_table(
+            self.schemas.schema, table, [*columns.values()], rows.select([*columns]), on_conflict
+        )
+        return names
+
+    async def _apply_delete(self, write: TableWrite) -> None:
+        """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
+        db, destination = self.db, self._destinations[write.name]
+        quoted_name = self.schemas.quote_table(destination.table)
+        change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and self.on_delete == "keep"]
+        columns = await self._find_columns(destination.table, [*self._key, *change_fields])
+        encoded = {field: self._encode_column(column, write.values[field]) for field, column in columns.items()}
+        groups: dict[tuple[Any, ...], list[list[Any]]] = {}
+        for row in (dict(zip(encoded, values, strict=True)) for values in zip(*encoded.values(), strict=True)):
+            changes = tuple((field, row[field]) for field in change_fields if row.get(field) is not None)
+            groups.setdefault(changes, []).append([row[field] for field in self._key])
+        for changes, keys in groups.items():
+            for start in range(0, len(keys), ROWS_PER_STATEMENT):
+                chunk = keys[start : start + ROWS_PER_STATEMENT]
+                where = match_keys(db, [columns[field] for field in self._key], chunk, db.bind_encoded)
+                if self.on_delete == "delete":
+                    await delete_rows(db, quoted_name, destination.references, where)
+                    await self.state.record_deletions(destination.table, len(chunk))
+                elif self.on_delete == "soft_delete":
+                    await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
+                else:
+                    bound = {columns[field].quoted: db.bind_encoded(columns[field], value) for field, value in changes}
+                    listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
+                    values = [value for _, value in bound.values()]
+                    await db.execute(f"UPDATE {quoted_name} SET {listed} WHERE {where.text}", *values, *where.values)
+
+    async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
+        columns = await self.schemas.describe_columns(table)
+        return {field: column for field in fields if (column := columns.get(self.db.fold_case(field)))}
+
+    def _encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        """Raise Permanent (code "value") for values that the driver would fail on, or the database would round."""
+        try:
+            return self.db.encode_column(column, values)
+        except (TypeError, ValueError, OverflowError) as error:
+            raise Permanent(
+                f"the column {column.name!r} is {column.declaration or 'untyped'}: {error}", code="value"
+            ) from None
+
+
+def name_key_table(ownership: TableOwnership, table: str, key: Sequence[str] = ()) -> str:
+    """Return the name of the table that records which run wrote each key last. Sites with the same `key` share it."""
+    return _name_internal_table(ownership.owner, table, *(key if ownership.schemas.site else ()))
+
+
+def name_staging_table(task: str, run: str, table: str) -> str:
+    return _name_internal_table(task, run, table)
+
+
+def _name_internal_table(*parts: str) -> str:
+    return "_collect_" + hashlib.blake2b("\0".join(parts).encode(), digest_size=8).hexdigest()
+
+
+def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, Any]:
+    """Build the UPDATE that marks rows as deleted, and its first parameter."""
+    column = Column(name=DELETED_AT, quoted=db.quote_name(DELETED_AT), kind="timestamp", type="timestamptz")
+    placeholder, now = db.bind_value(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+    return f"UPDATE {quoted_name} SET {column.quoted} = {placeholder} WHERE {column.quoted} IS NULL AND ({where})", now
+
+
+def is_column_name(name: str) -> bool:
+    return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
+
+
+def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[Record], list[Record], Sequence[Record]]:
+    """Divide records into the last values of rows that were deleted afterwards, those deletions, and current rows.
+
+    The current rows are written last, because the database may take the key of one for the key of a deleted row.
+    """
+    if isinstance(records, Columns) and CHANGE not in records.table.column_names:
+        return [], [], records
+    if not key or "delete" not in map(operator.methodcaller("get", CHANGE), records):
+        return [], [], records
+    rows: dict[Any, Record] = {}
+    deleted: dict[Any, Record] = {}
+    for record in records:
+        identity = tuple(record[field] for field in key)
+        deleted.pop(identity, None)
+        (deleted if record.get(CHANGE) == "delete" else rows)[identity] = record
+    earlier = [rows.pop(identity) for identity in deleted if identity in rows]
+    return earlier, [*deleted.values()], [*rows.values()]
+
+
+def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWrite]:
+    """Divide a write so that each part leaves out the optional fields that its records lack."""
+    if not optional:
+        return [write]
+    groups: dict[tuple[str, ...], list[int]] = {}
+    for index, record in enumerate(write.records):
+        groups.setdefault(tuple(field for field in optional if field not in record), []).append(index)
+    parts = []
+    for missing, indexes in groups.items():
+        values = {field: column for field, column in write.values.items() if field not in missing}
+        parts.append(replace(write, values=values).select_rows(indexes))
+    return parts
+
+
+def _refuse_null_keys(records: Sequence[Record], key: Sequence[str]) -> None:
+    """Raise RecordsRefused for records without the primary key of their source. SQLite would invent an integer."""
+    if lacking := [record for record in records if None in map(record.get, key)]:
+        reason = f"a field of the primary key ({', '.join(key)}) is missing or null"
+        raise RecordsRefused([RecordError(record, reason, code="key") for record in lacking])
+
+
+def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
+    """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
+    identities = write.values[key[0]] if len(key) == 1 else [*zip(*(write.values[field] for field in key), strict=True)]
+    with contextlib.suppress(TypeError, ArithmeticError):
+        if all(map(operator.lt, identities, identities[1:])):  # as most sources give them
+            return write
+    last = {identity: index for index, identity in enumerate(identities)}
+    try:
+        return write.select_rows([last[identity] for identity in sorted(last)])
+    except (TypeError, ArithmeticError):  # values of different types, or NaN
+        return write.select_rows([last[identity] for identity in sorted(last, key=repr)])

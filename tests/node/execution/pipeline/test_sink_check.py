@@ -1,0 +1,110 @@
+"""The decision whether a run may write to a sink, and jobs with a single shard whose sink loses commits."""
+
+import shutil
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from collect_node.plugin import SinkHistory
+from node.core.protocol.jobs import Job, JobKey, TaskPast
+from node.execution.host.plugins import decode_job_spec
+from node.execution.pipeline.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_sink_conflict
+from plugins.files.formats.jsonl import JsonlSink
+from tests.node.execution import conftest, samples
+from tests.node.execution.conftest import JobHarness, job
+from tests.node.execution.samples import QueueSource
+from tests.plugins.sample_data import read_published_jsonl
+
+PAST = TaskPast((1000,), "request", last_run="r2", last_run_with_records="r2")
+OWN_IDENTITY = TaskIdentity(created_ms=1000, request="request", generation=0, run="r2", after="r1")
+
+
+def get_conflict_code(
+    run: str,
+    identity: TaskIdentity | None = OWN_IDENTITY,
+    *,
+    past: TaskPast = PAST,
+    kind: str = "plan",
+    mode: str = "incremental",
+    lists_old_runs: bool = True,
+    **facts: Any,
+) -> str:
+    """Return the code of the conflict for the run "r3" and a sink whose last run is `run`."""
+    new_job = job(spec={"name": "orders"}, key=JobKey("task", "r3", kind), mode=mode)
+    history = SinkHistory(run=run, lists_old_runs=lists_old_runs)
+    conflict = find_sink_conflict(
+        new_job, decode_job_spec(new_job.spec), past, SinkFacts(history=history, identity=identity, **facts)
+    )
+    return "" if conflict is None else conflict.code
+
+
+def test_a_run_that_the_sink_has_already_counts_only_if_it_began_from_the_same_run() -> None:
+    """After a restore, a schedule repeats the id of a run that the lost mesh has published."""
+    assert get_conflict_code("r3", replace(OWN_IDENTITY, run="r3", after="r2")) == ""
+    assert get_conflict_code("r3", replace(OWN_IDENTITY, run="r3", after="r2b")) == "sink-ahead"
+
+
+def test_a_failed_run_that_reached_the_sink_does_not_stop_the_task() -> None:
+    assert get_conflict_code("r2b") == "sink-ahead"
+    assert get_conflict_code("r2b", past=replace(PAST, later_runs=("r2b",))) == ""
+
+
+def test_a_submit_that_was_repeated_after_a_crash_is_the_same_task() -> None:
+    assert get_conflict_code("r2", replace(OWN_IDENTITY, created_ms=900)) == ""
+    assert get_conflict_code("r2", replace(OWN_IDENTITY, created_ms=900, request="other")) == "sink-foreign"
+    assert get_conflict_code("r2", replace(OWN_IDENTITY, created_ms=1000 + RESUBMIT_WINDOW_MS)) == "sink-foreign"
+
+
+def test_a_full_run_needs_no_earlier_run() -> None:
+    assert [get_conflict_code(run, mode="full") for run in ("", "r1", "r4")] == [""] * 3
+    assert get_conflict_code("r2", replace(OWN_IDENTITY, generation=1), mode="full") == "sink-ahead"
+
+
+def test_a_sink_of_the_first_version_is_adopted_if_the_mesh_knows_its_run() -> None:
+    old = replace(PAST, checked=False)
+    assert get_conflict_code("r2", None, past=old) == ""
+    assert get_conflict_code("r1", None, past=old) == "sink-behind"
+    assert get_conflict_code("r3", None, past=old) == "sink-foreign"
+    assert get_conflict_code("r3", None, past=old, kind="publish") == ""
+    assert get_conflict_code("", None, past=TaskPast((1000,), ""), has_leftovers=True) == "sink-foreign"
+
+
+def test_a_sink_that_listed_no_runs_in_the_first_version_has_not_lost_them() -> None:
+    assert get_conflict_code("", None, past=replace(PAST, checked=False), lists_old_runs=False) == ""
+    assert get_conflict_code("r1", past=replace(PAST, checked=False), lists_old_runs=False) == ""
+    assert get_conflict_code("", None, past=replace(PAST, checked=False)) == "sink-behind"
+    assert get_conflict_code("", None, lists_old_runs=False) == "sink-behind"
+
+
+@pytest.fixture(autouse=True)
+def _with_real_sink(monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = samples.registry()
+    registry.add("sink", "jsonl", JsonlSink)
+    monkeypatch.setattr(conftest, "registry", lambda: registry)
+
+
+def make_solo_job(source: dict[str, Any], **fields: Any) -> Job:
+    return job(source, {"plugin": "jsonl", "path": "out"}, kind="solo", past=TaskPast((1,), ""), **fields)
+
+
+async def test_a_single_shard_is_repeated_if_its_part_is_gone(bench: JobHarness) -> None:
+    first = await bench.run(make_solo_job({"size": 2, "fail_at": 4}))
+    (part,) = bench.folder.glob("out/**/.*.tmp")
+    part.unlink()
+    second = await bench.run(make_solo_job({"size": 2}, resume=first.position))
+    assert (second.state, second.code, second.retryable) == ("failed", "sink-lost", True)
+    third = await bench.run(make_solo_job({"size": 2}, resume=second.position))
+    assert third.state == "done"
+    assert read_published_jsonl(bench.folder / "out") == [{"n": n} for n in range(1, 11)]
+
+
+async def test_lost_commits_of_a_queue_fail_the_run(bench: JobHarness) -> None:
+    QueueSource.waiting[:] = [1, 2]
+    first = await bench.run(make_solo_job({"plugin": "queue"}))
+    shutil.rmtree(bench.folder / "out")
+    QueueSource.waiting[:] = [3]
+    second = await bench.run(make_solo_job({"plugin": "queue"}, resume=first.position, records=2))
+    assert (second.state, second.code, second.retryable) == ("failed", "sink-behind", False)
+    assert "--full-refresh" not in second.error
+    assert QueueSource.waiting == [3]

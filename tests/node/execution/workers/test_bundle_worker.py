@@ -1,0 +1,193 @@
+"""Bundles in a real worker process. Whatever happens to a member, each record is stored once."""
+
+import json
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node import plugin
+from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
+from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
+from node.execution.host import loop
+from node.execution.host.plugins import Cadence
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.workers import worker_pool
+from node.execution.workers.runner import LARGE_BUNDLE, Runner
+from plugins.net import NetworkRules
+from plugins.registry import Registry
+from tests.node.execution.conftest import job
+from tests.node.execution.samples import CountSource, FileSink
+from tests.node.transport.kit import wait_until
+
+TIMEOUT = 120.0
+
+
+class UnacknowledgedSource(CountSource):
+    acknowledge = plugin.Source.acknowledge
+
+
+class BlockingFileSink(FileSink):
+    """A file for each task. While TASK.hold exists, the task blocks its process after its commit."""
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        self.path = self.path.with_name(context.task)
+        self.path.with_suffix(".pid").write_text(str(os.getpid()))
+        return await super().open(context)
+
+    async def write(self, batch: Batch) -> None:
+        if {"n": 4} in batch.records:
+            raise RecordError(batch.records[-1], "4 is refused")
+        await super().write(batch)
+
+    async def commit(self, expected: Any, to: Checkpoint) -> None:
+        await super().commit(expected, to)
+        while self.path.with_suffix(".hold").exists():
+            time.sleep(0.01)  # noqa: ASYNC251 -- a member that waits would leave its bundle
+
+
+class InlineSink(BlockingFileSink):
+    inline = True
+
+
+def registry() -> Registry:
+    loop.TURN_SECONDS = 1e9  # a busy machine must not decide what is prompt
+    plugins = Registry()
+    plugins.add("collector", "count", UnacknowledgedSource)
+    plugins.add("sink", "file", BlockingFileSink)
+    plugins.add("sink", "inline", InlineSink)
+    return plugins
+
+
+def make_job_key(task: str) -> JobKey:
+    return JobKey(task, "run", "solo", "0")
+
+
+class WorkerBundleHarness:
+    """`ends`: task -> its last state, or "together" if it has succeeded in its bundle."""
+
+    def __init__(self, folder: Path, slow: float) -> None:
+        self.folder = folder
+        self.ends: dict[str, str] = {}
+        self.runner = Runner(
+            registry=registry(),
+            worker_registry=f"{__name__}:registry",
+            workers=1,
+            cadence=Cadence(member_seconds=slow),
+            roots=FolderRoots({"default": folder}),
+            secrets=Secrets(None),
+            network=NetworkRules(),
+            on_report=self._on_report,
+            log=lambda *_, **__: None,
+        )
+
+    def _on_report(self, report: JobReport | BundleReport) -> None:
+        if isinstance(report, BundleReport):
+            ends = {key.task: "together" for _, keys in report.done for key in keys}
+        else:
+            ends = {} if report.state == "progress" else {report.key.task: report.state}
+        self.ends |= {task: "twice" if task in self.ends else end for task, end in ends.items()}
+
+    def start(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> None:
+        """A bundle of the tasks `name`0, `name`1 and so on. `overrides`: options of the second."""
+        jobs = [
+            job(
+                {"total": 3, **(overrides if n == 1 else {})},
+                {"plugin": sink, "path": "x"},
+                key=make_job_key(f"{name}{n}"),
+            )
+            for n in range(count)
+        ]
+        self.runner.submit_jobs(JobBundle(jobs[0], {member.key: member.spec for member in jobs}))
+
+    async def wait_for_results(self) -> list[str]:
+        await wait_for_worker(lambda: not self.runner.list_running_jobs())
+        ends, self.ends = self.ends, {}
+        for task, end in ends.items():
+            path = self.folder / task
+            stored = json.loads(path.read_text())[1] if path.exists() else []
+            assert stored == ([] if end in ("failed", "stopped") else [1, 2, 3])
+        return [ends[task] for task in sorted(ends)]
+
+    async def run(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> list[str]:
+        self.start(name, count, sink, **overrides)
+        return await self.wait_for_results()
+
+    async def block_worker(self, name: str) -> Path:
+        """Start a bundle, and wait until its second member blocks the worker. Delete the file to let it go on."""
+        hold = self.folder / f"{name}1.hold"
+        hold.touch()
+        self.start(name)
+        await wait_for_worker((self.folder / f"{name}1").exists)
+        return hold
+
+    def read_pid(self, task: str) -> int:
+        return int((self.folder / f"{task}.pid").read_text())
+
+
+async def wait_for_worker(holds: Callable[[], bool]) -> None:
+    await wait_until(holds, "the worker has got there", TIMEOUT)
+
+
+@pytest.fixture
+async def trial(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[WorkerBundleHarness]:
+    monkeypatch.setattr(loop, "TURN_SECONDS", loop.TURN_SECONDS)  # undoes what `registry` does
+    trial = WorkerBundleHarness(tmp_path, getattr(request, "param", TIMEOUT))
+    yield trial
+    await trial.runner.close()
+
+
+async def test_failing_or_waiting_members_leave_the_bundle(trial: WorkerBundleHarness) -> None:
+    assert await trial.run("first") == ["done"] * 3
+    assert await trial.run("plain") == ["together"] * 3
+    assert [trial.read_pid("plain0")] == trial.runner.list_worker_pids()
+    assert await trial.run("fails", fail_at=0) == ["together", "failed", "done"]
+    assert await trial.run("refused", total=4) == ["together", "done", "done"]
+    assert await trial.run("waits", pause=0.01) == ["together", "done", "done"]
+
+
+async def test_a_member_is_stopped_unless_it_has_succeeded(trial: WorkerBundleHarness) -> None:
+    await trial.run("first")
+    hold = await trial.block_worker("a")
+    trial.start("b")
+    for task in ("a0", "b1"):
+        trial.runner.stop_job(make_job_key(task), drain=False)
+    hold.unlink()
+    assert await trial.wait_for_results() == [*["together"] * 4, "stopped", "together"]
+
+
+async def test_the_members_of_a_dead_worker_start_again(trial: WorkerBundleHarness) -> None:
+    await trial.run("first")
+    hold = await trial.block_worker("a")
+    trial.start("b")
+    trial.runner.stop_job(make_job_key("b1"), drain=False)
+    os.kill(trial.read_pid("a1"), signal.SIGKILL)
+    hold.unlink()
+    assert await trial.wait_for_results() == [*["done"] * 4, "stopped", "done"]
+
+
+@pytest.mark.parametrize("trial", [0.0], indirect=True)
+async def test_after_slow_members_jobs_run_by_themselves(trial: WorkerBundleHarness) -> None:
+    assert [await trial.run(name, 1) for name in "abc"] == [["done"], ["together"], ["done"]]
+
+
+async def test_inline_plugins_move_to_a_worker_after_many_tasks(
+    trial: WorkerBundleHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_pool, "MEMBERS_PER_NEW_WORKER", 2 * LARGE_BUNDLE)
+    monkeypatch.setattr(os, "cpu_count", lambda: 2)
+    for name, count in (("first", 1), ("a", LARGE_BUNDLE), ("b", LARGE_BUNDLE)):
+        assert not trial.runner.list_worker_pids()
+        await trial.run(name, count, "inline")
+    (worker,) = trial.runner.list_worker_pids()
+    await trial.run("ready", 1)
+    assert await trial.run("c", LARGE_BUNDLE, "inline") == ["together"] * LARGE_BUNDLE
+    await trial.run("few", 3, "inline")
+    assert [trial.read_pid(task) for task in ("b0", "c0", "few0")] == [os.getpid(), worker, os.getpid()]

@@ -1,0 +1,314 @@
+"""Incremental runs one after the other, as a node starts them."""
+
+import sqlite3
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, Permanent, Since, ordering
+from collect_node.plugin.testing import FolderRoots, make_context
+from plugins import boundary
+from plugins.sql.database import Database
+from plugins.sql.reading import horizon, scan, source
+from plugins.sql.reading.cursor_boundary import find_max_value
+from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.source import SqlSource
+from tests.plugins.databases import SERVERS, ScratchDatabase, connect_session
+from tests.plugins.sample_data import make_request
+
+
+class IncrementalTask:
+    """`run`: changes the database. `keyed`: the sink has a key."""
+
+    def __init__(self, folder: Path, options: Any, run: Callable[..., None], *, keyed: bool = False) -> None:
+        self._folder, self.options = folder, options
+        self.run, self.keyed = run, keyed
+        self.cursor: Any = None
+        self.notes: dict[str, Any] = {}
+        self.alerts: list[str] = []
+
+    async def _record_alert(self, text: str, *, critical: bool = False) -> None:
+        self.alerts.append(text)
+
+    async def collect(self, *between: str) -> list[int]:
+        """The ids that the next run collects. `between`: statements after its plan."""
+        since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
+        request = make_request(mode="incremental", since=since, source_state=self.notes)
+        source = SqlSource()
+        context = make_context(self.options, roots=FolderRoots(self._folder))
+        await source.initialize(replace(context, alert=self._record_alert))
+        try:
+            plans = await source.plan(request)
+            self.run(*between)
+            contexts = [CollectContext(request=request, shard=plan) for plan in plans]
+            batches = [batch for context in contexts async for batch in source.collect(context)]
+        finally:
+            await source.shutdown()
+        high = ordering.MaxValue()
+        for batch in batches:
+            values: Iterable[Any] = (record["at"] for record in batch.records)
+            high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
+        self.cursor = ordering.advance_cursor(self.cursor, [high.to_cursor(text=False)])
+        self.notes |= source.source_state
+        return sorted(record["id"] for batch in batches for record in batch.records)
+
+
+@pytest.fixture(params=[*SERVERS, "sqlite"])
+def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
+    """Collects the table `t`."""
+    if request.param != "sqlite":
+        base = ScratchDatabase(request.getfixturevalue(request.param))
+        return IncrementalTask(tmp_path, SqlSource.Options(url=base.url, table="t"), base.run)
+
+    def run(*statements: str) -> None:
+        with sqlite3.connect(tmp_path / "x.db") as db:
+            for statement in statements:
+                db.execute(statement)
+        db.close()
+
+    return IncrementalTask(tmp_path, SqlSource.Options(path="x.db", table="t"), run)
+
+
+INSERT = "INSERT INTO t VALUES"
+
+
+@pytest.mark.parametrize("key", ["id int PRIMARY KEY", "id int, other char(1) DEFAULT 'x', PRIMARY KEY (other, id)"])
+async def test_late_rows_that_equal_the_cursor_are_collected_once(task: IncrementalTask, key: str) -> None:
+    """Each row comes once, though no sink has a key."""
+    task.run(f"CREATE TABLE t (at date, {key})")
+    insert = "INSERT INTO t (id, at) VALUES"
+    task.run(f"{insert} (1, '2024-01-04'), (2, '2024-01-05'), (3, '2024-01-05'), (9, '2024-01-05')")
+    assert await task.collect(f"{insert} (4, '2024-01-05'), (5, '2024-01-06')") == [1, 2, 3, 9]
+    assert await task.collect() == [4, 5]
+    assert await task.collect() == []
+    task.run(f"{insert} (6, '2024-01-06')")
+    assert await task.collect(f"{insert} (7, '2024-01-06')") == [6]
+    task.run(f"{insert} (8, '2024-01-07')")
+    assert await task.collect() == [7, 8]
+    task.run("DELETE FROM t WHERE id = 8")
+    assert await task.collect() == []
+    task.run(f"{insert} (10, '2024-01-07')")
+    assert await task.collect() == [10]
+
+
+@pytest.mark.parametrize(
+    ("limits", "second", "alerts"),
+    [
+        ({"MAX_RANGES": 2}, [2, 7], 0),
+        ({"MAX_RANGES": 2, "MAX_DIGESTS": 2}, [7], 1),
+        ({"MAX_KEYS": 2}, [7], 1),
+    ],
+)
+async def test_too_many_rows_at_the_cursor_raise_an_alert(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], second: list[int], alerts: int
+) -> None:
+    """If a run cannot note their keys, the next one says that it misses a row."""
+    for name, limit in limits.items():
+        monkeypatch.setattr(boundary, name, limit)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 5), (3, 5), (5, 5)")
+    assert await task.collect() == [1, 3, 5]
+    assert await task.collect() == []
+    task.run(f"{INSERT} (2, 5), (7, 6)")
+    assert await task.collect() == second
+    assert [text[:28] for text in task.alerts] == ["t: 1 new row may be missing "] * alerts
+
+
+async def test_more_late_rows_than_a_run_can_note(task: IncrementalTask, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(boundary, "MAX_KEYS", 2)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (3, 5)")
+    assert await task.collect() == [3]
+    task.run(f"{INSERT} (1, 5), (2, 5), (4, 5), (5, 5), (6, 6)")
+    assert await task.collect() == [1, 2, 4, 5, 6]
+
+
+async def test_a_late_row_that_repeats_a_key_is_reported(task: IncrementalTask) -> None:
+    task.options = replace(task.options, table="v", key="id")
+    task.run("CREATE TABLE t (id int, at int)", "CREATE VIEW v AS SELECT * FROM t", f"{INSERT} (1, 5)")
+    assert await task.collect() == [1]
+    task.run(f"{INSERT} (1, 5), (2, 5)")
+    assert await task.collect() == [2]
+    assert len(task.alerts) == 1
+
+
+async def test_the_source_state_of_version_1_0_0_is_understood(task: IncrementalTask) -> None:
+    task.run(
+        "CREATE TABLE t (id int PRIMARY KEY, at int)",
+        f"{INSERT} (1, 5), (2, 5), (3, 5), (4, NULL), (5, NULL)",
+    )
+    task.cursor, task.notes = 5, {"t": [5, [[1, 2]], [[4, 4]]]}
+    assert await task.collect() == [3, 5]
+
+
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: IncrementalTask, keyed: bool) -> None:
+    task.keyed = keyed
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
+    assert await task.collect(f"{INSERT} (1, 5)") == []
+    assert await task.collect() == [1]
+
+
+@pytest.mark.parametrize("task", SERVERS, indirect=True)
+async def test_tables_that_share_a_cursor_share_the_upper_bound(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the bound of one table lifts the cursor over a row that the bound of another one has left out."""
+    schema = "public" if task.options.url.startswith("postgresql") else task.options.url.rpartition("/")[2]
+    task.options = replace(task.options, table=None, schema=schema)
+    task.run(*(f"CREATE TABLE {name} (id int PRIMARY KEY, at date)" for name in "ab"))
+    task.run("INSERT INTO a VALUES (1, '2024-01-01')")
+
+    async def write_between_the_tables(db: Database, table: Relation, *rest: Any) -> Any:
+        if table.name == "b":
+            task.run("INSERT INTO a VALUES (2, '2024-01-02')", "INSERT INTO b VALUES (3, '2024-01-03')")
+        return await find_max_value(db, table, *rest)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(source, "find_max_value", write_between_the_tables)
+        first = await task.collect("INSERT INTO a VALUES (4, '2024-01-03')")
+    assert sorted(first + await task.collect()) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("task", SERVERS, indirect=True)
+async def test_infinite_and_zero_dates_do_not_move_the_cursor(task: IncrementalTask) -> None:
+    postgres = task.options.url.startswith("postgresql")
+    low, high = ("'-infinity'", "'infinity'") if postgres else ("'0000-00-00'", "'9999-12-31'")
+    task.run(
+        "CREATE TABLE t (id int PRIMARY KEY, at date NOT NULL)",
+        f"{INSERT} (1, {low}), (2, {high}), (3, '2024-01-05')",
+    )
+    assert await task.collect() == [1, 2, 3]
+    task.run(f"{INSERT} (4, {low}), (5, {high}), (6, '2024-01-06')")
+    assert await task.collect() == [4, 5, 6]
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("keyed", [True, False])
+@pytest.mark.parametrize(
+    ("column", "setting"),
+    [
+        ("timestamptz DEFAULT now()", "writes late"),
+        ("timestamp DEFAULT now()", "America/Los_Angeles"),
+        ("timestamp DEFAULT now()", "Asia/Tokyo"),
+        ("timestamp DEFAULT timezone('UTC', now())", "Asia/Tokyo"),
+        ("timestamptz DEFAULT now()", "another user"),
+        ("serial", "query"),
+    ],
+)
+async def test_a_transaction_that_is_open_during_a_run(
+    task: IncrementalTask, keyed: bool, column: str, setting: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLL_DELAYS", [0])
+    task.keyed, url = keyed, task.options.url
+    database = url.rpartition("/")[2]
+    task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {column})")
+    if "/" in setting:
+        task.run(f"ALTER DATABASE {database} SET TimeZone = '{setting}'")
+    elif setting == "another user":
+        task.run(f"CREATE USER {database}", f"GRANT SELECT ON t TO {database}")
+        task.options = replace(task.options, url=url.replace("postgres@", f"{database}@"))
+    elif setting == "query":
+        task.options = replace(task.options, table=None, query="SELECT * FROM t", key="id")
+    with connect_session(url) as slow:
+        slow.run("BEGIN")
+        slow.run("SELECT 1" if setting == "writes late" else f"{INSERT} (1)")
+        task.run(f"{INSERT} (2)")
+        first = await task.collect()
+        assert first == ([2] if keyed else [])
+        assert task.cursor is not None or not keyed, "a first run with records must leave a cursor"
+        slow.run(f"{INSERT} (1) ON CONFLICT DO NOTHING")
+        slow.run("COMMIT")
+    assert await task.collect() == [1, 2]
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_task_advances_though_a_transaction_is_always_open(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLL_DELAYS", [0])
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at serial)")
+    runs = []
+    with connect_session(task.options.url) as slow:
+        for number in (1, 3, 5):
+            slow.run("BEGIN")
+            slow.run(f"{INSERT} ({number})")
+            task.run(f"{INSERT} ({number + 1})")
+            runs += [await task.collect(), await task.collect()]
+            slow.run("COMMIT")
+    assert [*runs, await task.collect()] == [[], [], [1, 2], [], [3, 4], [], [5, 6]]
+    assert "until open transactions end" in task.alerts[0]
+
+
+@pytest.mark.parametrize("index", [True, False])
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTask, index: bool, keyed: bool) -> None:
+    """A single time in the future does not end the task. With a key such rows come in each run, otherwise once."""
+    task.keyed = keyed
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at date)", *(["CREATE INDEX i ON t (at)"] if index else []))
+    task.run(f"{INSERT} (1, '2024-01-05'), (2, '9999-12-31'), (3, '2024-01-06'), (4, NULL)")
+    assert await task.collect() == [1, 2, 3, 4]
+    task.run(f"{INSERT} (5, '2024-01-07'), (6, '9999-12-30'), (7, NULL)")
+    assert await task.collect() == ([2, 3, 4, 5, 6, 7] if keyed else [5, 6, 7])
+    assert task.cursor == "2024-01-07"
+    task.run("UPDATE t SET at = '2024-01-07' WHERE id = 4")
+    assert await task.collect() == ([2, 4, 5, 6, 7] if keyed else [4])
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_bound_that_is_not_a_number_is_refused(task: IncrementalTask) -> None:
+    task.keyed = True
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at numeric(9,2))", f"{INSERT} (1, 5), (2, 'NaN')")
+    with pytest.raises(Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"):
+        await task.collect()
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_the_highest_value_among_rows_whose_key_is_null(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan, "PAGE_ROWS", 2)
+    task.keyed = True
+    task.run("CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)")
+    assert await task.collect() == [1, 2, 3]
+
+
+async def test_a_table_without_any_value(task: IncrementalTask) -> None:
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at date)")
+    assert await task.collect() == []
+    task.run(f"{INSERT} (1, NULL)")
+    assert await task.collect() == [1]
+    task.run(f"{INSERT} (2, NULL), (3, '2024-01-05')")
+    assert await task.collect() == [2, 3]
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_numbers_and_text_in_one_column(task: IncrementalTask) -> None:
+    task.run("CREATE TABLE t (id INTEGER PRIMARY KEY, at)", f"{INSERT} (1, 5), (2, 6), (3, 6.0)")
+    assert await task.collect() == [1, 2, 3]
+    task.run(f"{INSERT} (4, 'x4'), (5, '6'), (6, 7)")
+    assert await task.collect() == [4, 5, 6]
+    task.run(f"{INSERT} (7, 'x4'), (8, 8)")
+    assert await task.collect() == [7, 8]
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_equal_values_in_other_spellings(task: IncrementalTask) -> None:
+    task.run("CREATE TABLE t (id INTEGER PRIMARY KEY, at)")
+    task.run(f"{INSERT} (1, '2024-01-05'), (2, '2024-01-05T00:00:00Z'), (3, '2024-01-05')")
+    assert await task.collect() == [1, 2, 3]
+    task.run(f"{INSERT} (4, '2024-01-05 00:00:00'), (5, '2024-01-05')")
+    assert await task.collect() == [4, 5]
+
+
+async def test_a_decimal_cursor_with_more_digits_than_a_float(task: IncrementalTask) -> None:
+    kind = "decimal(30,12)" if task.options.url else "text"
+    task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {kind})")
+    rows = [f"{INSERT} ({9 - tick}, '1700000000.10000000000{tick}')" for tick in range(6)]
+    task.run(*rows[:3])
+    assert await task.collect(rows[3]) == [7, 8, 9]
+    task.run(rows[4])
+    assert await task.collect(rows[5]) == [5, 6]
+    assert await task.collect() == [4]
+    assert await task.collect() == []
