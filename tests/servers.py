@@ -38,6 +38,7 @@ START_TIMEOUT = 120.0
 SERVER_NAMES = frozenset(
     {
         "azurite",
+        "clickhouse",
         "mariadb",
         "mongodb",
         "mysql",
@@ -138,6 +139,31 @@ def azurite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     environment = {**os.environ, "AZURITE_ACCOUNTS": f"acct:{AZURE_KEY}"}
     with run_server(command, tmp_path_factory.mktemp("azurite"), create_container, environment, grace=0):
         yield url
+
+
+# ---- ClickHouse
+
+
+@contextlib.contextmanager
+def run_clickhouse(folder: Path, *pem: Path) -> Iterator[int]:
+    """ClickHouse's own engine, chdb, behind its HTTP interface. Yields the port. The user default has no password.
+
+    No package registry offers a current server. With `pem`, a certificate and its key, the server uses TLS.
+    """
+    python = ROOT / ".venv-clickhouse/bin/python"
+    if not python.exists():
+        pytest.skip("ClickHouse is not installed: run `make servers`")
+    port = reserve_ports(1)
+    command = [python, ROOT / "tests/connectors/clickhouse_front.py", folder / "data", port, *pem]
+    with run_server([*map(str, command)], folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+        yield port
+
+
+@pytest.fixture(scope="session")
+def clickhouse(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """Yields the port. `tests.connectors.clickhouse_server.Database` creates a database there."""
+    with run_clickhouse(tmp_path_factory.mktemp("clickhouse")) as port:
+        yield port
 
 
 # ---- MongoDB

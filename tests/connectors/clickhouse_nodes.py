@@ -21,7 +21,7 @@ from collect_node.plugin.testing import make_context
 from collect_node.schema.connections import SshTunnel
 from plugins.clickhouse.source import ClickHouseSource
 from plugins.net import NetworkRules
-from tests.connectors.clickhouse_server import Database, run_clickhouse
+from tests.connectors.clickhouse_server import Database
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture
 from tests.docs.tasks import WITH_CLICKHOUSE, run_tasks
@@ -30,6 +30,7 @@ from tests.plugins.test_routes import pki as pki  # noqa: PLC0414 -- a fixture
 from tests.plugins.test_routes import read_files, read_records
 from tests.scenarios import flights
 from tests.scenarios.mesh import COMMAND, Mesh, list_executors, submit_task, wait_for_end, wait_for_records, wait_until
+from tests.servers import run_clickhouse
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -1,32 +1,12 @@
-"""Starts ClickHouse's engine behind `clickhouse_front.py`, and reads from it without the plugin's code."""
+"""Reads from ClickHouse without the plugin's code."""
 
-import contextlib
 import json
-import socket
 import urllib.error
 import urllib.request
 import uuid
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-from tests.ports import reserve_ports
-from tests.servers import run_server
-
-PYTHON = Path(__file__).parents[2] / ".venv-clickhouse/bin/python"
-
-
-@contextlib.contextmanager
-def run_clickhouse(folder: Path, *pem: Path) -> Iterator[int]:
-    """Yield the port. With `pem`, a certificate and its key, the server uses TLS."""
-    if not PYTHON.exists():
-        pytest.skip("chdb is not installed: make .venv-clickhouse/ready")
-    port = reserve_ports(1)
-    command = [PYTHON, Path(__file__).with_name("clickhouse_front.py"), folder / "data", port, *pem]
-    with run_server([*map(str, command)], folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
-        yield port
 
 
 class Database:
@@ -57,10 +37,9 @@ class Database:
         return self.fetch_rows(f"SELECT * FROM {name} ORDER BY 1") if name in self.list_tables() else []
 
 
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    with run_clickhouse(tmp_path_factory.mktemp("clickhouse")) as port:
-        yield port
+@pytest.fixture(scope="session")
+def port(clickhouse: int) -> int:
+    return clickhouse
 
 
 @pytest.fixture
