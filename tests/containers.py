@@ -111,7 +111,7 @@ async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
     await wait_for_members(3)
     await kubernetes("kubectl scale statefulset collect-node --replicas 4")
     await wait_for_members(4)
-    await kubernetes(f"{collect} drain collect-node-3; kubectl scale statefulset collect-node --replicas 3")
+    await kubernetes(f"{collect} cluster drain collect-node-3; kubectl scale statefulset collect-node --replicas 3")
     await wait_for_members(3)
     tasks = json.loads(await kubernetes(f"{collect} list -o json"))
     assert [task["state"] for task in tasks] == 4 * ["succeeded"]

@@ -51,7 +51,7 @@ def run_soak(count: int, total: int, step: int) -> list[Measurement]:
         reach = [part for url in urls for part in ("--url", url)]
         points.append(measure_nodes(0, processes, folder))
         for done in range(step, total + 1, step):
-            command = [str(COLLECT), "bench", "tasks", "--tasks", str(step), "--seed", str(done)]
+            command = [str(COLLECT), "cluster", "bench", "tasks", "--tasks", str(step), "--seed", str(done)]
             command += ["--durability", str(min(2, count)), *reach]
             ran = subprocess.run(command, capture_output=True, text=True, check=False)
             if ran.returncode:

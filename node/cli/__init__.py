@@ -4,7 +4,7 @@ A command calls the HTTP API through `AsyncClient`. Its docstring is its help te
 the file of each command. The commands are in `copy/`, `diff/`, `tasks/`, `connections/`, `cluster/` and `access/`.
 These files serve several commands:
 
-    commands        the list of commands, and their earlier spellings
+    commands        the list of commands
     app             runs a command and returns its exit code
     session         options that all commands share, and the call to a node
     spec_files      reads task files

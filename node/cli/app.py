@@ -16,7 +16,7 @@ from cyclopts import App, CycloptsError
 
 from collect_node.client.errors import InvalidInput
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN
-from node.cli.commands import COMMANDS, OLD_SPELLINGS, OVERVIEW, SUMMARIES
+from node.cli.commands import COMMANDS, OVERVIEW, SUMMARIES
 from node.cli.failures import OK, USAGE, CommandError, UsageError
 
 HEADER = """\
@@ -105,19 +105,19 @@ def format_overview() -> str:
 
 
 def normalize_arguments(argv: Sequence[str]) -> list[str]:
-    """Put the command first, in its current spelling: `--url URL pause x` becomes `task pause --url URL x`."""
+    """Put the command first: `--url URL task pause x` becomes `task pause --url URL x`."""
     if argv and argv[0] == "help":
         return normalize_arguments(["--help", *argv[1:]])
     starts = range(len(argv)) if argv and argv[0].startswith("-") else [0]
     for start in starts:
         if name := _find_command(argv[start:]):
-            return [*OLD_SPELLINGS.get(name, name).split(), *argv[:start], *argv[start + len(name.split()) :]]
+            return [*name.split(), *argv[:start], *argv[start + len(name.split()) :]]
     return list(argv)
 
 
 def _find_command(argv: Sequence[str]) -> str:
     """Return the longest name of a command or group that `argv` starts with, or "" if there is none."""
-    names = [name for name in (*NAMES, *OLD_SPELLINGS) if name.split() == list(argv[: name.count(" ") + 1])]
+    names = [name for name in NAMES if name.split() == list(argv[: name.count(" ") + 1])]
     return max(names, key=len, default="")
 
 

@@ -1,4 +1,4 @@
-"""Lists the commands of `collect`: their functions, their place in `collect --help`, and their earlier spellings."""
+"""Lists the commands of `collect`: their functions, and their place in `collect --help`."""
 
 OVERVIEW = {
     "Everyday commands": {
@@ -177,35 +177,3 @@ SUMMARIES = {name: text for section in OVERVIEW.values() for name, text in secti
     "cluster bench": "Measure the speed of a mesh."
 }
 """The help of commands that only have subcommands, and so no docstring."""
-
-OLD_SPELLINGS = {
-    "apply": "task apply",
-    "set": "task set",
-    "watch": "task watch",
-    "wait": "task wait",
-    "pause": "task pause",
-    "resume": "task resume",
-    "retry": "task retry",
-    "cancel": "task cancel",
-    "delete": "task delete",
-    "errors": "task errors",
-    "report": "task report",
-    "export": "task export",
-    "erase": "task erase",
-    "move": "task move",
-    "plugins install": "connectors install --local",
-    "plugins installed": "connectors list --local",
-    "plugins remove": "connectors remove --local",
-    "drain": "cluster drain",
-    "verify": "cluster verify",
-    "retention": "cluster retention",
-    "compare": "cluster compare",
-    "bench": "cluster bench",
-    "bench tasks": "cluster bench tasks",
-    "bench records": "cluster bench records",
-    "restore": "backup restore",
-    "login": "access login",
-    "logout": "access logout",
-    "audit": "access audit",
-}
-"""Spelling of version 1.0 -> current spelling. Scripts rely on the old ones, so they stay; help does not list them."""

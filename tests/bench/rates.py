@@ -109,7 +109,7 @@ async def _wait_until_ready(url: str, count: int) -> None:
 def _run_bench_command(urls: Sequence[str], *arguments: str, work: Path) -> dict[str, str]:
     """Run `collect cluster bench`, and return its figures by name. A failing benchmark ends the measurement."""
     reach = [part for url in urls for part in ("--url", url)]
-    command = [str(COLLECT), "bench", *arguments, *reach]
+    command = [str(COLLECT), "cluster", "bench", *arguments, *reach]
     done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"{' '.join(command)}\n{done.stdout}{done.stderr}")

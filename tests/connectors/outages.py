@@ -102,7 +102,7 @@ async def run_outage(server: StoreServer, url: str, folder: Path) -> AsyncIterat
             done.set()
         assert {(await wait_for_end(node, task_id)).state for task_id in ids} == {"succeeded"}
         yield ids
-        verify = [str(Path(sys.executable).with_name("collect")), "verify", "--url", node.url]
+        verify = [str(Path(sys.executable).with_name("collect")), "cluster", "verify", "--url", node.url]
         await asyncio.to_thread(subprocess.run, verify, check=True)
 
 

@@ -342,7 +342,7 @@ async def test_the_examples_of_the_documentation_form_a_chain(
         files = [node.root / f"chain-{number}.toml" for number in range(len(texts))]
         for file, text in zip(files, texts, strict=True):
             file.write_text(text)
-        return await asyncio.to_thread(app.run_command, ["apply", *map(str, files), "--url", node.url])
+        return await asyncio.to_thread(app.run_command, ["task", "apply", *map(str, files), "--url", node.url])
 
     assert await apply_files(report, f'after = ["report"]\n{orders}') == 2
     assert "report -> orders -> report" in capsys.readouterr().err

@@ -16,11 +16,11 @@ import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from node.spec.versions import list_new_features
 
 from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.spec import TaskSpec
-from node.spec.versions import list_new_features
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_task, set_rate, wait_for_end, wait_until

@@ -162,7 +162,7 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
 async def test_missing_records_stop_the_task_but_erased_ones_do_not(copy: CopyTask) -> None:
     copy.add_rows()
     await copy.submit(**INCREMENTAL)
-    await copy.run_cli("erase", "id", "3", "--task", copy.name, "--yes")
+    await copy.run_cli("task", "erase", "id", "3", "--task", copy.name, "--yes")
     copy.add_rows()
     assert (await copy.run()).state == "succeeded"
     assert copy.destination.read_ids() == [n for n in copy.ids if n != 3]
@@ -210,7 +210,7 @@ async def test_a_full_refresh_does_not_add_to_rows_whose_state_is_lost(copy: Cop
     assert "has rows from elsewhere" in ((await copy.run()).reason or "")
     assert copy.destination.read_ids() == copy.ids
     copy.destination.delete_published()
-    await copy.run_cli("retry", copy.name)
+    await copy.run_cli("task", "retry", copy.name)
     copy.assert_complete(await copy.wait())
 
 
@@ -332,7 +332,7 @@ async def test_an_upsert_whose_table_was_dropped_is_repeated(copy: CopyTask) -> 
 @for_sinks("folder", "sqlite")
 async def test_records_that_are_erased_during_a_run_stay_erased(copy: CopyTask) -> None:
     await _start_slowly(copy)
-    await copy.run_cli("erase", "id", "3", "--task", copy.name, "--yes")
+    await copy.run_cli("task", "erase", "id", "3", "--task", copy.name, "--yes")
     copy.ids.remove(3)
     copy.assert_complete(await _resume_at_full_rate(copy))
 

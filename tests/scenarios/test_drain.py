@@ -49,7 +49,7 @@ async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None
         await wait_for_records(first, task, flights.ROWS // 10)
         target = mesh.get_node((await list_executors(first, task))[-1])
         asked = next(node for node in mesh.nodes if node is not target)
-        result = await run_collect(asked, "drain", target.name)
+        result = await run_collect(asked, "cluster", "drain", target.name)
         assert result.returncode == 0, result.stdout + result.stderr
         assert "it is safe to stop" in result.stdout
         assert "slots to hand over" in result.stdout
@@ -86,10 +86,10 @@ async def test_a_drain_request_survives_its_receiver_and_a_restart(tmp_path: Pat
 
         await wait_until(is_dead, "a knows that b is dead")
         await wait_until(is_drained, "c is still drained after its restart")
-        result = await run_collect(a, "drain", "a")
+        result = await run_collect(a, "cluster", "drain", "a")
         assert result.returncode == 1
         assert "no other live node stores data" in result.stderr
-        assert (await run_collect(a, "drain", "c", "--cancel")).returncode == 0
+        assert (await run_collect(a, "cluster", "drain", "c", "--cancel")).returncode == 0
 
         async def has_slots_again() -> bool:
             state = await fetch_member(a, c)
@@ -103,7 +103,7 @@ async def test_a_dead_node_is_forgotten_and_joins_anew(tmp_path: Path) -> None:
         a, *_, d = mesh.nodes
         for number in range(40):
             await submit_task(mesh.nodes[number % 4], SPEC)
-        result = await run_collect(a, "drain", "d", "--forget")
+        result = await run_collect(a, "cluster", "drain", "d", "--forget")
         assert result.returncode == 1
         assert "only a node that is dead or has left can be forgotten" in result.stderr
         await d.kill()
@@ -115,7 +115,7 @@ async def test_a_dead_node_is_forgotten_and_joins_anew(tmp_path: Path) -> None:
 
         await wait_until(has_warned, "a standing warning names the dead node")
         assert "collect cluster drain d --forget" in (await run_collect(a, "cluster")).stderr
-        assert (await run_collect(a, "drain", "d", "--forget")).returncode == 0
+        assert (await run_collect(a, "cluster", "drain", "d", "--forget")).returncode == 0
 
         async def is_healthy(node: Node) -> bool:
             answer = await fetch_cluster(node)

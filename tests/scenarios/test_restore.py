@@ -84,7 +84,9 @@ async def test_a_killed_mesh_is_restored_to_an_instant(tmp_path: Path, capsys: p
 
     with closing(RunningNode(mesh.root, "new")) as new:
         await wait_until_ready(new.app)
-        restore = f"restore {backup} --identity {tmp_path}/key --url {new.url} --at {format_timestamp(at_ms)}".split()
+        restore = (
+            f"backup restore {backup} --identity {tmp_path}/key --url {new.url} --at {format_timestamp(at_ms)}".split()
+        )
         assert await asyncio.to_thread(run_command, [*restore, "--yes"]) == OK
         async with AsyncClient([new.url]) as client:
             assert await _fetch_priorities(client) == truth

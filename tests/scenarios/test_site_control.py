@@ -80,7 +80,8 @@ async def test_site_keeps_everything_while_its_main_mesh_is_restored(tmp_path: P
         await wait_for_warning(site, "log of the source is growing")
         assert till.fetch_rows(SLOTS)
         till.run("INSERT INTO sales VALUES (3)")
-        command = f"restore {tmp_path}/backup --identity {tmp_path}/key --url {mesh.node.url} --yes --resume --settings"
+        options = f"--identity {tmp_path}/key --url {mesh.node.url} --yes --resume --settings"
+        command = f"backup restore {tmp_path}/backup {options}"
         assert await asyncio.to_thread(run_command, command.split()) == 0
         await wait_for_mirror(mesh, till)
         await mesh.wait_for_site("rome", lambda seen: "does not know" not in str(seen.warnings))

@@ -35,7 +35,7 @@ async def run_verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]]
     """The exit code, the findings and the summary."""
     collect = str(Path(sys.executable).with_name("collect"))
     process = await asyncio.create_subprocess_exec(
-        collect, "verify", "-o", "json", "--url", node.url, *flags,
+        collect, "cluster", "verify", "-o", "json", "--url", node.url, *flags,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     out, err = await asyncio.wait_for(process.communicate(), 90)

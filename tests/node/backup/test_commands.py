@@ -14,7 +14,7 @@ from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from tests.node.backup.conftest import CliRunner
 
-RESTORE = "restore backup --identity key"
+RESTORE = "backup restore backup --identity key"
 
 
 @pytest.mark.skipif(not shutil.which("age"), reason="needs age")
@@ -36,12 +36,12 @@ def test_a_restored_task_continues_at_its_cursor(collect: CliRunner) -> None:
     assert "tasks restored: 1" in collect(f"{command} --yes")
     assert "in the mesh already" in collect(f"{command} --yes")
     assert "grafana" in collect("access list --context far")
-    assert "tasks compared: 1" in collect("compare cursor --to far")
+    assert "tasks compared: 1" in collect("cluster compare cursor --to far")
     collect.write_rows("cursor", 8)
     collect("run cursor --context far")
-    collect("wait cursor --context far")
+    collect("task wait cursor --context far")
     assert collect.read_published("cursor") == list(range(8))
-    assert collect("compare cursor --to far", FAILED).split()[-3:] == ["cursor", "4", "7"]
+    assert collect("cluster compare cursor --to far", FAILED).split()[-3:] == ["cursor", "4", "7"]
 
 
 @pytest.mark.parametrize(("sinks", "rows"), [("current", range(2, 8)), ("restored", range(8))])
@@ -63,7 +63,7 @@ def test_a_task_runs_after_a_restore_to_before_a_full_refresh(collect: CliRunner
     assert "in the mesh already" in collect(f"{command} --sinks {sinks}")
     sink.with_suffix(".jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(2, 8)))
     collect(f"run {name} --context far")
-    collect(f"wait {name} --context far")
+    collect(f"task wait {name} --context far")
     assert collect.read_published(name) == list(rows)
 
 
@@ -71,7 +71,7 @@ def test_a_deleted_task_comes_back_and_so_does_a_copy(collect: CliRunner) -> Non
     collect.submit_task("yearly", 1, wait=False, schedule="0 0 1 1 *")
     before = format_timestamp(read_wall_ms())
     collect("backup drill")
-    collect("delete yearly --yes")
+    collect("task delete yearly --yes")
     collect("backup drill")
     assert "no such tasks" in collect(f"{RESTORE} --task yearly --yes", FAILED)
     collect(f"{RESTORE} --task yearly --at {before} --yes --prefix old-")
@@ -109,22 +109,22 @@ def test_a_restore_to_an_earlier_time_keeps_later_revocations(collect: CliRunner
 def test_mistakes_name_their_remedy(collect: CliRunner) -> None:
     collect("backup drill")
     Path("other").write_text(objects.generate_keys().identity)
-    assert "another key" in collect("restore backup --identity other", FAILED)
-    assert "collect backup key" in collect("restore backup --identity absent", USAGE)
+    assert "another key" in collect("backup restore backup --identity other", FAILED)
+    assert "collect backup key" in collect("backup restore backup --identity absent", USAGE)
     assert "with its zone" in collect(f"{RESTORE} --at 2026-01-01", USAGE)
     assert "later --at" in collect(f"{RESTORE} --at 9d", FAILED)
     assert "no backup" in collect("backup status --context far", FAILED)
-    assert "this mesh already" in collect("move any --to lab", USAGE)
+    assert "this mesh already" in collect("task move any --to lab", USAGE)
 
 
 def test_a_task_moves_there_and_back_and_collects_each_row_once(collect: CliRunner) -> None:
     collect.submit_task("moved", 3)
     for rows, here, there in ((6, "lab", "far"), (9, "far", "lab"), (12, "lab", "far")):
-        collect(f"move moved --context {here} --to {there}")
+        collect(f"task move moved --context {here} --to {there}")
         collect(f"show moved --context {here}", FAILED)
         collect.write_rows("moved", rows)
         collect(f"run moved --context {there}")
-        collect(f"wait moved --context {there}")
+        collect(f"task wait moved --context {there}")
         assert collect.read_published("moved") == list(range(rows))
 
 
@@ -134,25 +134,25 @@ def test_a_run_over_a_range_continues_in_the_other_mesh(collect: CliRunner) -> N
     Path("task.json").write_text(
         Path("task.json").read_text().replace('"to": 10}', '"to": 5000}, "limits": {"rate": 20}')
     )
-    collect("set ranged rate=20")
+    collect("task set ranged rate=20")
     collect("submit task.json")
-    collect("move ranged --to far")
-    collect("set ranged rate=1000000 --context far")
-    collect("wait ranged --context far")
+    collect("task move ranged --to far")
+    collect("task set ranged rate=1000000 --context far")
+    collect("task wait ranged --context far")
     assert collect.read_published("ranged") == list(range(5000))
 
 
 def test_a_run_continues_when_its_task_moves_back(collect: CliRunner) -> None:
     collect.submit_task("back", 5000, wait=False, limits={"rate": 20})
     for here, there in (("lab", "far"), ("far", "lab"), ("lab", "far")):
-        assert "cancelled" not in collect(f"move back --context {here} --to {there}")
-    collect("set back rate=1000000 --context far")
-    collect("wait back --context far")
+        assert "cancelled" not in collect(f"task move back --context {here} --to {there}")
+    collect("task set back rate=1000000 --context far")
+    collect("task wait back --context far")
     assert collect.read_published("back") == list(range(5000))
 
 
 def test_a_move_replaces_no_task(collect: CliRunner) -> None:
     collect.submit_task("twice", 1, wait=False, schedule="0 0 1 1 *")
     collect("submit task.json --context far")
-    assert "another task of this name" in collect("move twice --to far", FAILED)
+    assert "another task of this name" in collect("task move twice --to far", FAILED)
     assert collect.run_json("show twice")["state"] == "scheduled"

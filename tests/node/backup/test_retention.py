@@ -47,17 +47,17 @@ def get_counts(results: list[Any]) -> list[tuple[int, ...]]:
 
 def test_a_person_is_erased(collect: CliRunner) -> None:
     run_task(collect, "people")
-    collect("erase who ann", USAGE)
-    collect("erase who ann --task people --tenant other --yes", FAILED)
-    assert "in the field 'woh'" in collect("erase woh bob --task people --yes", FAILED)
+    collect("task erase who ann", USAGE)
+    collect("task erase who ann --task people --tenant other --yes", FAILED)
+    assert "in the field 'woh'" in collect("task erase woh bob --task people --yes", FAILED)
     for flag in ("--plan", "--yes"):
-        assert get_counts(collect.run_json(f"erase who ann --task people {flag}")) == [(0, 1, 1)]
-    assert "nothing is erased" in collect("erase who ann --task people --yes", FAILED)
+        assert get_counts(collect.run_json(f"task erase who ann --task people {flag}")) == [(0, 1, 1)]
+    assert "nothing is erased" in collect("task erase who ann --task people --yes", FAILED)
     assert collect.read_published("people") == [1, 2]
-    assert '"ann"' not in collect("audit -o json")
+    assert '"ann"' not in collect("access audit -o json")
     collect("backup drill")
-    collect("move people --to far")
-    assert get_counts(collect.run_json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
+    collect("task move people --to far")
+    assert get_counts(collect.run_json("task erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
 
 
 @pytest.mark.parametrize(
@@ -75,9 +75,9 @@ def test_an_erasure_says_where_a_key_stays(
     sink = {"plugin": plugin, "path": name} | ({"table": "t"} if plugin == "sqlite" else {})
     Path("task.json").write_text(json.dumps({"name": name, "source": source, "sink": sink}))
     collect("submit task.json --wait")
-    assert "stays" not in collect(f"erase who {keys[0]} --task {name} --yes")
+    assert "stays" not in collect(f"task erase who {keys[0]} --task {name} --yes")
     for _ in range(2):
-        output = collect(f"erase who {keys[1]} --task {name} --yes -o json", PARTLY)
+        output = collect(f"task erase who {keys[1]} --task {name} --yes -o json", PARTLY)
         assert place in output
         assert "shard bounds" in output
 
@@ -86,8 +86,8 @@ def test_an_erasure_says_that_a_cursor_stays(collect: CliRunner) -> None:
     spec = make_task(collect.root, "cursors") | {"mode": "incremental", "incremental": {"field": "n"}}
     Path("task.json").write_text(json.dumps(spec))
     collect("submit task.json --wait", PARTLY)
-    collect("erase who ann --task cursors --yes")
-    assert "the cursor" in collect("erase n 2 --task cursors --yes -o json", PARTLY)
+    collect("task erase who ann --task cursors --yes")
+    assert "the cursor" in collect("task erase n 2 --task cursors --yes -o json", PARTLY)
 
 
 @pytest.mark.parametrize(("field", "value", "literal"), [("who", "bob", '"bob"'), ("n", "17", "17")])
@@ -96,11 +96,11 @@ def test_an_erasure_names_a_definition_with_the_value(collect: CliRunner, field:
     spec = make_task(collect.root, name) | {"transform": [{"plugin": "fields", "where": f"{field} != {literal}"}]}
     Path("task.json").write_text(json.dumps(spec))
     collect("submit task.json --wait", PARTLY)
-    collect(f"erase who eve --task {name} --yes")
-    assert "definition" in collect(f"erase {field} {value} --task {name} --yes -o json", PARTLY)
+    collect(f"task erase who eve --task {name} --yes")
+    assert "definition" in collect(f"task erase {field} {value} --task {name} --yes -o json", PARTLY)
     Path("task.json").write_text(json.dumps(make_task(collect.root, name)))
     collect("task apply task.json --yes")
-    assert "definition" in collect(f"erase {field} {value} --task {name} --plan -o json", PARTLY)
+    assert "definition" in collect(f"task erase {field} {value} --task {name} --plan -o json", PARTLY)
 
 
 def test_an_erasure_names_a_former_sink(collect: CliRunner) -> None:
@@ -108,7 +108,7 @@ def test_an_erasure_names_a_former_sink(collect: CliRunner) -> None:
     spec = make_task(collect.root, "former") | {"sink": {"plugin": "jsonl", "path": "present"}}
     Path("task.json").write_text(json.dumps(spec))
     collect("task apply task.json --yes")
-    assert "not searched (JSON Lines former)" in collect("erase who bob --task former --yes -o json", PARTLY)
+    assert "not searched (JSON Lines former)" in collect("task erase who bob --task former --yes -o json", PARTLY)
     assert collect.read_published("former") == [0, 1, 2]
 
 
@@ -120,7 +120,7 @@ def test_a_repair_says_that_it_may_have_written_erased_rows(collect: CliRunner) 
     sink = {"plugin": "sql", "path": "members-copy.db", "table": "t", "key": ["id"]}
     Path("task.json").write_text(json.dumps({"name": "members", "source": source, "sink": sink}))
     collect("submit task.json --wait")
-    collect("erase who ann --task members --yes")
+    collect("task erase who ann --task members --yes")
     assert "repeat `collect task erase`" in collect("diff members --repair")
     with closing(sqlite3.connect(collect.root / "members-copy.db")) as db, db:
         db.execute("UPDATE t SET who = 'damaged'")
@@ -138,13 +138,13 @@ def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: CliRunner, 
     left, right = lab.run(submit())
     assert left[:-3] == right[:-3]
     for item, who in ((left, "ann"), (right, "bob")):
-        assert [result["task"] for result in collect.run_json(f"erase who {who} --task {item} --yes")] == [item]
+        assert [result["task"] for result in collect.run_json(f"task erase who {who} --task {item} --yes")] == [item]
     assert (collect.read_published("left"), collect.read_published("right")) == ([1, 2], [0, 2])
     collect("backup drill")
-    collect(f"restore backup --identity key --task {right} --yes --context far")
+    collect(f"backup restore backup --identity key --task {right} --yes --context far")
     collect('config set retention.pair {tasks="1ms"}')
-    assert get_counts(collect.run_json(f"retention --task {left}")) == [(1, 0, 0)]
-    assert get_counts(collect.run_json("retention --tenant pair")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json(f"cluster retention --task {left}")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json("cluster retention --tenant pair")) == [(1, 0, 0)]
     collect("config unset retention.pair")
 
 
@@ -155,31 +155,31 @@ def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(c
     (own := collect.root / "tenants" / "sales").mkdir(parents=True, exist_ok=True)
     make_task(own, "both")
     collect("submit task.json --wait --token-file token", PARTLY)
-    assert get_counts(collect.run_json("erase who bob --yes --token-file token")) == [(0, 1, 0)]
+    assert get_counts(collect.run_json("task erase who bob --yes --token-file token")) == [(0, 1, 0)]
     assert (collect.read_published("tenants/sales/both"), collect.read_published("both")) == ([0, 2], [0, 1, 2])
-    assert "tenant create sales" in collect("move both --tenant sales --to far", FAILED)
+    assert "tenant create sales" in collect("task move both --tenant sales --to far", FAILED)
     collect("backup drill")
-    collect("restore backup --identity key --task none --settings --yes --context far")
-    collect("move both --tenant sales --to far")
+    collect("backup restore backup --identity key --task none --settings --yes --context far")
+    collect("task move both --tenant sales --to far")
 
 
 def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: CliRunner) -> None:
     for tenant in ("brief", "lasting"):
         collect(f"tenant create {tenant}")
         Path("token").write_text(collect(f"access create {tenant} --role admin --tenant {tenant}"))
-        collect("retention --token-file token")
+        collect("cluster retention --token-file token")
     for long in ('"1d"', "1e308"):
         collect(f"config set retention.brief {{audit={long}}}")
-        assert collect.run_json("retention --tenant brief") == []
+        assert collect.run_json("cluster retention --tenant brief") == []
     collect('config set retention.brief {audit="1ms"}')
-    assert collect.run_json("retention --token-file token") == []
+    assert collect.run_json("cluster retention --token-file token") == []
     for flag in ("--plan", ""):
-        assert [result["audit"] for result in collect.run_json(f"retention --tenant brief {flag}")] == [1]
-    assert "apply_retention" not in collect("audit --who brief")
-    assert "apply_retention" in collect("audit --who lasting")
-    collect("audit verify")
+        assert [result["audit"] for result in collect.run_json(f"cluster retention --tenant brief {flag}")] == [1]
+    assert "apply_retention" not in collect("access audit --who brief")
+    assert "apply_retention" in collect("access audit --who lasting")
+    collect("access audit verify")
     collect('config set retention.brief:orders {audit="1d"}')
-    assert "move it" in collect("retention --tenant brief", PARTLY)
+    assert "move it" in collect("cluster retention --tenant brief", PARTLY)
     collect("config unset retention.brief:orders")
 
 
@@ -189,15 +189,15 @@ def test_rules_delete_what_is_too_old(collect: CliRunner) -> None:
     assert "needs both" in collect(rule + ' {records="1d"}', USAGE)
     assert "minutes" in collect(rule + ' {records="6m",field="at"}', USAGE)
     collect(rule + ' {records="300d",field="at",tasks="1ms",dead_letters="1ms",plan=true}')
-    assert get_counts(collect.run_json("retention")) == [(1, 2, 2)]
+    assert get_counts(collect.run_json("cluster retention")) == [(1, 2, 2)]
     collect(rule + ' {records="300d",field="at",tasks="1d",dead_letters="1d"}')
-    assert get_counts(collect.run_json("retention")) == [(0, 2, 0)]
+    assert get_counts(collect.run_json("cluster retention")) == [(0, 2, 0)]
     assert collect.read_published("aging") == [2]
     collect(rule + ' {tasks="1ms"}')
-    assert get_counts(collect.run_json("retention")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json("cluster retention")) == [(1, 0, 0)]
     collect("show aging", FAILED)
     collect("backup drill")
-    collect("restore backup --identity key --task none --settings --yes --context far")
+    collect("backup restore backup --identity key --task none --settings --yes --context far")
     assert "tasks" in collect("config get retention.default:aging --context far")
 
 
@@ -206,7 +206,7 @@ def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: CliRunner) -> N
     collect.submit_task("once", 3, tenant="slow", mode=None, incremental=None)
     for key, deleted in (("slow", "once"), ("slow:monthly", "monthly")):
         collect(f'config set retention.{key} {{tasks="1ms"}}')
-        assert [result["name"] for result in collect.run_json("retention --tenant slow")] == [deleted]
+        assert [result["name"] for result in collect.run_json("cluster retention --tenant slow")] == [deleted]
 
 
 def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(collect: CliRunner) -> None:
@@ -214,7 +214,7 @@ def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(col
     (collect.root / "stock.jsonl").write_text('{"n": 1}\n{"n": 2, "boxes": 17}\n{"n": 3, "customer": 17}\n')
     Path("task.json").write_text(json.dumps(spec))
     collect("submit task.json --wait", PARTLY)
-    assert get_counts(collect.run_json("erase customer 17 --task stock --yes")) == [(0, 0, 1)]
+    assert get_counts(collect.run_json("task erase customer 17 --task stock --yes")) == [(0, 0, 1)]
 
 
 def has_dead_letter_on_disk(data: Path) -> bool:
@@ -258,15 +258,15 @@ def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> No
 
     collect.submit_task("aged", 1)
     run(2, "lab")
-    collect("move aged --to far")
+    collect("task move aged --to far")
     run(3, "far")
     collect("config set retention.default:aged {runs=0.001} --context far")
     for flag, runs in (("--plan", 2), ("", 2), ("", 0)):
-        assert collect.run_json(f"retention --task aged {flag} --context far")[0]["runs"] == runs
+        assert collect.run_json(f"cluster retention --task aged {flag} --context far")[0]["runs"] == runs
     collect("config unset retention.default:aged --context far")
-    collect("move aged --to lab --context far")
+    collect("task move aged --to lab --context far")
     run(4, "lab")
     assert len(collect.run_json("show aged --runs")) == 2
     assert "2 succeeded; 2 records written" in collect("show aged")
-    assert "commit records" in collect("erase n 0 --task aged --yes", PARTLY), "it was the first cursor"
+    assert "commit records" in collect("task erase n 0 --task aged --yes", PARTLY), "it was the first cursor"
     assert collect.read_published("aged") == [1, 2, 3]

@@ -126,7 +126,7 @@ def test_a_refused_task_is_explained_and_the_others_are_taken(mesh: RunningNode,
     for part in ("bad.yaml", '/source/plugin = "bnch"', "bench", "/mod"):
         assert part in err
     assert run_cli(capsys, "submit", bad, code=2)[0] == ""
-    assert "/mod" in run_cli(capsys, "apply", write_file("bad.json", '{"name": "x", "mod": 1}'), code=2)[1]
+    assert "/mod" in run_cli(capsys, "task", "apply", write_file("bad.json", '{"name": "x", "mod": 1}'), code=2)[1]
 
 
 def test_a_file_is_compared_with_the_task_as_it_is_now(mesh: RunningNode, capsys: Capture) -> None:
@@ -147,28 +147,31 @@ def test_a_file_is_compared_with_the_task_as_it_is_now(mesh: RunningNode, capsys
 
 def test_set_changes_a_task_while_it_exists(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("set", limits={"rate": "200/s", "shards": 2}, **YEARLY))
-    out, err = run_cli(capsys, "set", "set", "priority=9", "rate=2000/s", "attempts=2")
+    out, err = run_cli(capsys, "task", "set", "set", "priority=9", "rate=2000/s", "attempts=2")
     assert out == "set: limits.rate: 200.0 -> 2000.0\nset: priority: 5 -> 9\nset: retry.attempts: (default) -> 2\n"
     assert err == ""
-    assert "limits.rate: 2000.0 -> (default)" in run_cli(capsys, "set", "set", "rate=none")[0]
+    assert "limits.rate: 2000.0 -> (default)" in run_cli(capsys, "task", "set", "set", "rate=none")[0]
     assert show_task(capsys, "set")["spec"]["limits"] == {"shards": 2}
-    assert "/priority" in run_cli(capsys, "set", "set", "priority=10", code=2)[1]
+    assert "/priority" in run_cli(capsys, "task", "set", "set", "priority=10", code=2)[1]
     for wrong in ((), ("prio=3",), ("priority",)):
-        run_cli(capsys, "set", "set", *wrong, code=2)
+        run_cli(capsys, "task", "set", "set", *wrong, code=2)
 
 
 def test_apply_submits_a_new_task_and_changes_a_known_one(mesh: RunningNode, capsys: Capture) -> None:
-    assert run_cli(capsys, "apply", write_task("applied", **YEARLY))[0] == "applied: submitted\n"
-    assert run_cli(capsys, "apply", write_task("applied", **YEARLY))[0] == "applied: unchanged\n"
+    assert run_cli(capsys, "task", "apply", write_task("applied", **YEARLY))[0] == "applied: submitted\n"
+    assert run_cli(capsys, "task", "apply", write_task("applied", **YEARLY))[0] == "applied: unchanged\n"
     assert show_task(capsys, "applied")["revision"] == 0
     changed = write_task("applied", priority=7, limits={"rate": "5/s"}, **YEARLY)
-    assert run_cli(capsys, "apply", changed)[0] == "applied: limits.rate: (default) -> 5.0\napplied: priority: 5 -> 7\n"
+    assert (
+        run_cli(capsys, "task", "apply", changed)[0]
+        == "applied: limits.rate: (default) -> 5.0\napplied: priority: 5 -> 7\n"
+    )
     run_cli(capsys, "run", "applied")
-    run_cli(capsys, "wait", "applied", "--until", "scheduled")
+    run_cli(capsys, "task", "wait", "applied", "--until", "scheduled")
     assert show_task(capsys, "applied")["run"]["state"] == "succeeded"
-    assert "no name" in run_cli(capsys, "apply", write_file("x.json", "{}"), code=2)[1]
+    assert "no name" in run_cli(capsys, "task", "apply", write_file("x.json", "{}"), code=2)[1]
     wrong = write_task("wrong", mode="fll")
-    assert "/mode" in run_cli(capsys, "apply", wrong, changed, code=3)[1]
+    assert "/mode" in run_cli(capsys, "task", "apply", wrong, changed, code=3)[1]
 
 
 def test_a_plan_says_what_a_submit_would_do_and_changes_nothing(mesh: RunningNode, capsys: Capture) -> None:
@@ -227,9 +230,11 @@ def test_submit_from_standard_input_and_wait(
 
 def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -> None:
     source = {"plugin": "http", "url": "https://example.org/"}
-    run_cli(capsys, "apply", write_task("secretive", source=source, **YEARLY))
+    run_cli(capsys, "task", "apply", write_task("secretive", source=source, **YEARLY))
     headers = {"Authorization": "Bearer abc123"}
-    warning = run_cli(capsys, "apply", write_task("secretive", source={**source, "headers": headers}, **YEARLY))[1]
+    warning = run_cli(
+        capsys, "task", "apply", write_task("secretive", source={**source, "headers": headers}, **YEARLY)
+    )[1]
     assert "source.headers.Authorization holds a credential" in warning
     assert "abc123" not in warning
 
@@ -255,22 +260,22 @@ def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatc
         ("submit", "absent.toml"),
         ("submit", "--wiat", "x"),
         ("submit", "--durability", "3", "x"),
-        ("pause",),
-        ("pause", "waiting", "--all"),
-        ("watch",),
-        ("delete",),
-        ("wait", "waiting", "--timeout", "soon"),
-        ("retry", "waiting", "--delay", "x"),
+        ("task", "pause"),
+        ("task", "pause", "waiting", "--all"),
+        ("task", "watch"),
+        ("task", "delete"),
+        ("task", "wait", "waiting", "--timeout", "soon"),
+        ("task", "retry", "waiting", "--delay", "x"),
         ("shwo", "waiting"),
         ("show", "waiting", "--covrage"),
         ("show",),
         ("list", "-o", "xml"),
-        ("export", "waiting"),
-        ("bench", "tasks", "--tasks", "0"),
-        ("cancel", "--state", "running"),
+        ("task", "export", "waiting"),
+        ("cluster", "bench", "tasks", "--tasks", "0"),
+        ("task", "cancel", "--state", "running"),
         ("list", "--state", "runing"),
-        ("retry", "waiting", "--attempts", "0"),
-        ("set", "waiting", "priority=10"),
+        ("task", "retry", "waiting", "--attempts", "0"),
+        ("task", "set", "waiting", "priority=10"),
         ("token", "join", "--expires", "1y"),
     ],
 )
@@ -327,7 +332,7 @@ def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Ca
     with capture_logs() as logged:
         run_cli(capsys, "submit", file_)
         mesh.run(wait_until(lambda: any(entry["event"] == "run failed" for entry in logged), "a run fails"))
-        run_cli(capsys, "pause", "ailing")
+        run_cli(capsys, "task", "pause", "ailing")
     (entry, *_) = (entry for entry in logged if entry["event"] == "run failed")
     assert (entry["log_level"], entry["name"]) == ("warning", "ailing")
     assert entry["task"]
@@ -336,16 +341,16 @@ def test_a_schedule_whose_last_run_failed_is_found(mesh: RunningNode, capsys: Ca
     listed = run_cli(capsys, "list", "--last-run", "failed")[0].splitlines()
     (line,) = (line for line in listed if line.startswith("ailing"))
     assert line.split()[:3] == ["ailing", "paused", "failed"]
-    run_cli(capsys, "delete", "ailing", "--yes")
+    run_cli(capsys, "task", "delete", "ailing", "--yes")
 
 
 @pytest.mark.usefixtures("mesh", "ended")
 def test_equal_errors_are_printed_once(capsys: Capture) -> None:
-    output = run_cli(capsys, "errors", "dead")[0]
+    output = run_cli(capsys, "task", "errors", "dead")[0]
     assert output.startswith("3 records set aside by source jsonl, for example: dead.jsonl, up to byte ")
     assert len(output.splitlines()) == 1
-    assert run_cli(capsys, "errors", "good")[0] == "no errors\n"
-    assert run_cli(capsys, "errors", "dead", "-o", "csv")[0].startswith("run,shard,step")
+    assert run_cli(capsys, "task", "errors", "good")[0] == "no errors\n"
+    assert run_cli(capsys, "task", "errors", "dead", "-o", "csv")[0].startswith("run,shard,step")
 
 
 def test_show_and_verify_report_the_gaps_of_a_range(mesh: RunningNode, capsys: Capture) -> None:
@@ -363,15 +368,15 @@ def test_show_and_verify_report_the_gaps_of_a_range(mesh: RunningNode, capsys: C
         ["covered", "2013-01-01T00:00:00Z", "2013-02-01T00:00:00Z"],
         ["gap", "2013-02-01T00:00:00Z", "2013-03-01T00:00:00Z"],
     ]
-    assert "has ended and lacks [2013-02-01" in run_cli(capsys, "verify", code=1)[0]
-    run_cli(capsys, "delete", "days", "--yes")
+    assert "has ended and lacks [2013-02-01" in run_cli(capsys, "cluster", "verify", code=1)[0]
+    run_cli(capsys, "task", "delete", "days", "--yes")
 
 
 @pytest.mark.usefixtures("mesh", "ended")
 def test_why_names_the_remedy(capsys: Capture) -> None:
     assert "`collect task retry " in run_cli(capsys, "why", "bad")[0]
     assert "--dead-letters`" in run_cli(capsys, "why", "dead")[0]
-    assert "nothing to resume" in run_cli(capsys, "resume", "bad", code=1)[1]
+    assert "nothing to resume" in run_cli(capsys, "task", "resume", "bad", code=1)[1]
 
 
 @pytest.mark.usefixtures("mesh", "waiting")
@@ -401,13 +406,13 @@ def test_an_unknown_or_ambiguous_task_is_an_error(mesh: RunningNode, capsys: Cap
 
 @pytest.mark.usefixtures("mesh", "ended")
 def test_the_exit_code_of_wait_follows_the_task_state(capsys: Capture) -> None:
-    assert "succeeded" in run_cli(capsys, "wait", "good", "--timeout", "60")[0]
-    assert "failed" in run_cli(capsys, "wait", "bad", code=1)[0]
-    run_cli(capsys, "wait", "bad", "--until", "failed")
-    run_cli(capsys, "wait", "dead", code=3)
+    assert "succeeded" in run_cli(capsys, "task", "wait", "good", "--timeout", "60")[0]
+    assert "failed" in run_cli(capsys, "task", "wait", "bad", code=1)[0]
+    run_cli(capsys, "task", "wait", "bad", "--until", "failed")
+    run_cli(capsys, "task", "wait", "dead", code=3)
     run_cli(capsys, "submit", write_task("paused", **YEARLY))
-    run_cli(capsys, "pause", "paused")
-    stderr = run_cli(capsys, "wait", "paused", "--timeout", "0", code=1)[1]
+    run_cli(capsys, "task", "pause", "paused")
+    stderr = run_cli(capsys, "task", "wait", "paused", "--timeout", "0", code=1)[1]
     assert "is paused, not succeeded, after 0 s" in stderr
 
 
@@ -427,7 +432,7 @@ def test_watch_follows_several_tasks_to_their_end(
 
     monkeypatch.setattr("node.cli.tasks.watch.TaskLines", Hurrying)
     run_cli(capsys, "submit", write_task("slow", **SLOW))
-    out, _ = run_cli(capsys, "watch", "slow", "dead", code=3)
+    out, _ = run_cli(capsys, "task", "watch", "slow", "dead", code=3)
     states = [line.split()[1] for line in out.splitlines() if line.startswith("slow ")]
     assert states[-1] == "succeeded"
     assert "running" in states
@@ -436,15 +441,15 @@ def test_watch_follows_several_tasks_to_their_end(
 @pytest.mark.usefixtures("mesh", "ended")
 def test_tasks_are_controlled_by_id(capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("by-id-a", **YEARLY), write_task("by-id-b", **YEARLY))
-    assert "paused" in run_cli(capsys, "pause", "by-id-a")[0]
-    assert "there is no task 'q'" in run_cli(capsys, "resume", "by-id-a", "q", code=3)[1]
+    assert "paused" in run_cli(capsys, "task", "pause", "by-id-a")[0]
+    assert "there is no task 'q'" in run_cli(capsys, "task", "resume", "by-id-a", "q", code=3)[1]
     assert show_task(capsys, "by-id-a")["state"] == "scheduled"
     policy = ("--strategy", "linear", "--attempts", "3", "--delay", "250ms")
-    assert "for all later runs" in run_cli(capsys, "retry", "bad", *policy)[1]
+    assert "for all later runs" in run_cli(capsys, "task", "retry", "bad", *policy)[1]
     assert show_task(capsys, "bad")["spec"]["retry"] == {"strategy": "linear", "attempts": 3, "delay": 0.25}
-    run_cli(capsys, "wait", "bad", "--until", "failed")
-    assert "cancelled" in run_cli(capsys, "cancel", "by-id-b", "--yes")[0]
-    run_cli(capsys, "delete", "by-id-b", "--yes")
+    run_cli(capsys, "task", "wait", "bad", "--until", "failed")
+    assert "cancelled" in run_cli(capsys, "task", "cancel", "by-id-b", "--yes")[0]
+    run_cli(capsys, "task", "delete", "by-id-b", "--yes")
     assert "there is no task" in run_cli(capsys, "show", "by-id-b", code=1)[1]
 
 
@@ -452,13 +457,13 @@ def test_tasks_are_controlled_by_id(capsys: Capture) -> None:
 def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     tenant_flags = ("--tenant", "filter")
     run_cli(capsys, "submit", *(write_task(name, tenant="filter", **YEARLY) for name in ("filter-a", "filter-b")))
-    assert "applied to 1 task\n" in run_cli(capsys, "retry", "--state", "failed", "--name", "bad", "--yes")[0]
-    assert "no task matches" in run_cli(capsys, "retry", "--state", "paused", *tenant_flags)[0]
-    assert "applied to 2 tasks" in run_cli(capsys, "pause", *tenant_flags, "--yes")[0]
-    run_cli(capsys, "wait", "bad", "--until", "failed")
+    assert "applied to 1 task\n" in run_cli(capsys, "task", "retry", "--state", "failed", "--name", "bad", "--yes")[0]
+    assert "no task matches" in run_cli(capsys, "task", "retry", "--state", "paused", *tenant_flags)[0]
+    assert "applied to 2 tasks" in run_cli(capsys, "task", "pause", *tenant_flags, "--yes")[0]
+    run_cli(capsys, "task", "wait", "bad", "--until", "failed")
     run_cli(capsys, "submit", write_task("filter-other", **YEARLY))
-    run_cli(capsys, "pause", "filter-other")
-    output = run_cli(capsys, "resume", "--all", "--yes")[0]
+    run_cli(capsys, "task", "pause", "filter-other")
+    output = run_cli(capsys, "task", "resume", "--all", "--yes")[0]
     assert int(output.split()[3]) > 2
     assert run_cli(capsys, "list", *tenant_flags)[0].count("scheduled") == 2
 
@@ -473,33 +478,36 @@ def test_a_run_of_a_scheduled_task_is_waited_for(capsys: Capture) -> None:
 def test_dead_letters_are_listed_edited_and_replayed(mesh: RunningNode, capsys: Capture) -> None:
     lines = '{"n":1}\nbroken\nbroken\n{"n":2}\nbroken\n'
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "letters", lines)), "--wait", code=3)
-    out, _ = run_cli(capsys, "errors", "letters", "--dead-letters")
+    out, _ = run_cli(capsys, "task", "errors", "letters", "--dead-letters")
     letters = [json.loads(line) for line in out.splitlines()]
     assert [letter["record"] for letter in letters] == ["broken"] * 3
     first = letters[0]["id"]
-    run_cli(capsys, "retry", "letters", "--dead-letters", "--code", "malformed", "--id", first)
-    run_cli(capsys, "wait", "letters", code=3)
+    run_cli(capsys, "task", "retry", "letters", "--dead-letters", "--code", "malformed", "--id", first)
+    run_cli(capsys, "task", "wait", "letters", code=3)
     assert show_task(capsys, "letters")["run"]["records"]["read"] == 1, "only one of them was meant"
-    out, _ = run_cli(capsys, "errors", "letters", "--dead-letters")
+    out, _ = run_cli(capsys, "task", "errors", "letters", "--dead-letters")
     edited = write_file("edited.jsonl", out.replace('"broken"', '{"n":7}'))
-    run_cli(capsys, "retry", "letters", "--dead-letters", "--file", edited)
-    run_cli(capsys, "wait", "letters")
-    run_cli(capsys, "export", "letters", "rows.jsonl")
+    run_cli(capsys, "task", "retry", "letters", "--dead-letters", "--file", edited)
+    run_cli(capsys, "task", "wait", "letters")
+    run_cli(capsys, "task", "export", "letters", "rows.jsonl")
     assert sorted(Path("rows.jsonl").read_text().splitlines()) == [f'{{"n":{n}}}' for n in (1, 2, 7, 7, 7)]
     broken = write_file("broken.jsonl", "{}\n{\n")
-    assert "broken.jsonl:2" in run_cli(capsys, "retry", "letters", "--file", broken, code=2)[1]
+    assert "broken.jsonl:2" in run_cli(capsys, "task", "retry", "letters", "--file", broken, code=2)[1]
 
 
 def test_more_dead_letters_than_one_request_holds(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "many-letters", "broken\n" * 20)), "--wait", code=3)
     record = "\u2028" + "x" * 60_000
-    out, _ = run_cli(capsys, "errors", "many-letters", "--dead-letters")
+    out, _ = run_cli(capsys, "task", "errors", "many-letters", "--dead-letters")
     letters = write_file("letters.jsonl", out.replace('"broken"', f'{{"n":"{record}"}}'))
-    run_cli(capsys, "retry", "many-letters", "--file", letters)
-    run_cli(capsys, "wait", "many-letters")
-    run_cli(capsys, "export", "many-letters", "rows.jsonl")
+    run_cli(capsys, "task", "retry", "many-letters", "--file", letters)
+    run_cli(capsys, "task", "wait", "many-letters")
+    run_cli(capsys, "task", "export", "many-letters", "rows.jsonl")
     assert Path("rows.jsonl").read_text() == f'{{"n":"{record}"}}\n' * 20
-    assert "no dead letters" in run_cli(capsys, "retry", "many-letters", "--file", write_file("none", ""), code=2)[1]
+    assert (
+        "no dead letters"
+        in run_cli(capsys, "task", "retry", "many-letters", "--file", write_file("none", ""), code=2)[1]
+    )
 
 
 def test_cluster_and_plugins_list_nodes_and_plugins(mesh: RunningNode, capsys: Capture) -> None:
@@ -546,16 +554,16 @@ def test_the_page_opens_by_a_file_that_others_cannot_read(
 def test_export_is_atomic_and_overwrites_only_with_force(mesh: RunningNode, capsys: Capture) -> None:
     run_command(["submit", write_spec(make_copy_spec(mesh, "export", '{"n":1}\n{"n":2}\n')), "--wait"])
     capsys.readouterr()
-    assert "16 bytes" in run_cli(capsys, "export", "export", "rows.jsonl")[0]
+    assert "16 bytes" in run_cli(capsys, "task", "export", "export", "rows.jsonl")[0]
     assert Path("rows.jsonl").read_text() == '{"n":1}\n{"n":2}\n'
-    assert "add --force to replace it" in run_cli(capsys, "export", "export", "rows.jsonl", code=2)[1]
-    run_cli(capsys, "export", "export", "rows.jsonl", "--force")
-    run_cli(capsys, "export", "zzz", "other", code=1)
+    assert "add --force to replace it" in run_cli(capsys, "task", "export", "export", "rows.jsonl", code=2)[1]
+    run_cli(capsys, "task", "export", "export", "rows.jsonl", "--force")
+    run_cli(capsys, "task", "export", "zzz", "other", code=1)
     assert sorted(path.name for path in Path().iterdir()) == ["export.json", "rows.jsonl"]
 
 
 def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
-    out, _ = run_cli(capsys, "bench", "tasks", "--tasks", "40", "--batch", "10", "--connections", "2")
+    out, _ = run_cli(capsys, "cluster", "bench", "tasks", "--tasks", "40", "--batch", "10", "--connections", "2")
     assert "40 of 40 accepted" in out
     assert "40 ids looked up, 0 not found" in out
     listed = [json.loads(line) for line in run_cli(capsys, "list", "--limit", "0", "-o", "jsonl")[0].splitlines()]
@@ -564,10 +572,10 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
 
 
 def test_bench_records_cleans_up(mesh: RunningNode, capsys: Capture) -> None:
-    out, _ = run_cli(capsys, "bench", "records", "--rows", "10", "--folder", str(mesh.root))
+    out, _ = run_cli(capsys, "cluster", "bench", "records", "--rows", "10", "--folder", str(mesh.root))
     assert re.search(r"^rate +[0-9,]+ records/s \(", out, re.MULTILINE)
     assert list(mesh.root.glob("collect-bench-*")) == []
-    run_cli(capsys, "verify")
+    run_cli(capsys, "cluster", "verify")
 
 
 def test_an_unreachable_node_exits_with_4(capsys: Capture) -> None:
@@ -632,27 +640,27 @@ def test_a_node_is_drained_and_forgotten(tmp_path: Path, capsys: Capture) -> Non
         first.run(wait_until_ready(first.app, two.app))
         here = ("--url", first.url)
         run_cli(capsys, "submit", write_task("later", **YEARLY), *here)
-        assert "is being drained" in run_cli(capsys, "drain", "two", "--no-wait", *here)[0]
-        *steps, end = run_cli(capsys, "drain", "two", *here)[0].splitlines()
+        assert "is being drained" in run_cli(capsys, "cluster", "drain", "two", "--no-wait", *here)[0]
+        *steps, end = run_cli(capsys, "cluster", "drain", "two", *here)[0].splitlines()
         assert steps[-1].split()[:2] == ["two", "100%"]
         assert end.endswith("it is safe to stop")
-        assert "no longer drained" in run_cli(capsys, "drain", "two", "--cancel", *here)[0]
-        assert "no node 'other'" in run_cli(capsys, "drain", "other", *here, code=1)[1]
-        assert "not both" in run_cli(capsys, "drain", "two", "--cancel", "--forget", *here, code=2)[1]
-        assert "is alive" in run_cli(capsys, "drain", "two", "--forget", *here, code=1)[1]
+        assert "no longer drained" in run_cli(capsys, "cluster", "drain", "two", "--cancel", *here)[0]
+        assert "no node 'other'" in run_cli(capsys, "cluster", "drain", "other", *here, code=1)[1]
+        assert "not both" in run_cli(capsys, "cluster", "drain", "two", "--cancel", "--forget", *here, code=2)[1]
+        assert "is alive" in run_cli(capsys, "cluster", "drain", "two", "--forget", *here, code=1)[1]
         first.run(wait_until(lambda: two.app.me in first.app.core.leases.electorates.members, "two votes"))
         two.close()
         first.run(wait_until(lambda: two.app.me not in first.app.core.ownership.get_live_nodes(), "two is gone"))
         assert "warning: node two" in run_cli(capsys, "cluster", *here)[1]
-        assert "two" in run_cli(capsys, "drain", "two", "--forget", *here)[0]
+        assert "two" in run_cli(capsys, "cluster", "drain", "two", "--forget", *here)[0]
         assert run_cli(capsys, "cluster", *here)[1] == ""
 
 
 @pytest.mark.usefixtures("mesh", "ended")
 def test_verify_finds_nothing_in_a_healthy_mesh(capsys: Capture) -> None:
-    out, _ = run_cli(capsys, "verify", "--deep")
+    out, _ = run_cli(capsys, "cluster", "verify", "--deep")
     assert re.search(r" [1-9]\d* parts?: all sound\n$", out)
-    out, _ = run_cli(capsys, "verify", "-o", "json")
+    out, _ = run_cli(capsys, "cluster", "verify", "-o", "json")
     assert json.loads(out)["findings"] == []
 
 
@@ -664,13 +672,13 @@ def test_verify_names_differences_and_remedies(tmp_path: Path, capsys: Capture) 
         data = bytearray(log.read_bytes())
         data[100] ^= 0xFF
         log.write_bytes(data)
-        out, _ = run_cli(capsys, "verify", *here, code=1)
+        out, _ = run_cli(capsys, "cluster", "verify", *here, code=1)
         assert re.search(rf" {log} byte (\d+) +bytes \1 to \d+ are damaged ", out)
         assert "remedy: collect cluster verify --repair\n" in out
         assert " one " in out
         assert first.app.me not in out
         assert " 2 differences," in out
-        out, _ = run_cli(capsys, "verify", "--repair", "-o", "jsonl", *here)
+        out, _ = run_cli(capsys, "cluster", "verify", "--repair", "-o", "jsonl", *here)
         assert all(json.loads(finding)["repaired"] for finding in out.splitlines())
 
 
@@ -679,6 +687,6 @@ def test_verify_exits_with_3_if_a_folder_was_not_checked(mesh: RunningNode, tmp_
     folder, aside = mesh.root / "dead", mesh.root / "aside"
     folder.rename(aside)
     folder.symlink_to(tmp_path)
-    assert "1 not checked" in run_cli(capsys, "verify", code=3)[0]
+    assert "1 not checked" in run_cli(capsys, "cluster", "verify", code=3)[0]
     folder.unlink()
     aside.rename(folder)

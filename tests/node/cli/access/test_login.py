@@ -57,18 +57,18 @@ async def run_cli(line: str) -> int:
 async def test_later_commands_have_the_role_of_the_rule(
     provider: FakeOidcProvider, mesh: RunningNode, capsys: Capture
 ) -> None:
-    assert [await run_cli("login --port 0") for _ in range(2)] == [OK, OK]
+    assert [await run_cli("access login --port 0") for _ in range(2)] == [OK, OK]
     assert "signed in as oidc.ada@example.com: viewer" in capsys.readouterr().out
     assert get_login_file(mesh.url).stat().st_mode & 0o077 == 0
     assert (await run_cli("config list"), await run_cli("config history")) == (OK, OK)
     assert "hush" not in capsys.readouterr().out
     assert await run_cli("access list") == FAILED
-    assert (await run_cli("logout"), await run_cli("access list")) == (OK, OK)
+    assert (await run_cli("access logout"), await run_cli("access list")) == (OK, OK)
 
 
 async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: FakeOidcProvider, capsys: Capture) -> None:
     provider.claims["groups"] = ["sales"]
-    assert await run_cli("login --port 0") == FAILED
+    assert await run_cli("access login --port 0") == FAILED
     assert "collect tenant create sales" in capsys.readouterr().err
     assert await run_cli("tenant create sales") == OK
     assert await run_cli("access create outsider --role viewer") == OK
@@ -76,7 +76,7 @@ async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: FakeOidc
     await asyncio.to_thread(Path("task.toml").write_text, task)
     assert (await run_cli("submit task.toml"), await run_cli("show outside")) == (OK, OK)
     capsys.readouterr()
-    assert (await run_cli("login --port 0"), await run_cli("access list")) == (OK, OK)
+    assert (await run_cli("access login --port 0"), await run_cli("access list")) == (OK, OK)
     output = capsys.readouterr().out
     assert "admin of sales" in output
     assert "outsider" not in output
@@ -98,14 +98,14 @@ async def test_a_rule_with_a_tenant_gives_its_role_only_there(provider: FakeOidc
 )
 async def test_wrong_claims_are_refused(provider: FakeOidcProvider, claims: dict[str, Any], capsys: Capture) -> None:
     provider.claims |= claims
-    assert await run_cli("login --port 0") == FAILED
+    assert await run_cli("access login --port 0") == FAILED
     assert "you are not signed in" in capsys.readouterr().err
 
 
 async def test_forged_signatures_are_refused(provider: FakeOidcProvider, capsys: Capture) -> None:
     for signing in ((None, "none"), ("x" * 32, "HS256"), (rsa.generate_private_key(65537, 2048), "RS256")):
         provider.signing = signing
-        assert await run_cli("login --port 0") == FAILED
+        assert await run_cli("access login --port 0") == FAILED
         assert "the ID token is not valid" in capsys.readouterr().err
 
 
@@ -123,7 +123,7 @@ async def test_user_info_counts_only_for_the_person_of_the_id_token(
     provider: FakeOidcProvider, user_info: dict[str, Any], outcome: str, capsys: Capture
 ) -> None:
     provider.claims, provider.user_info = {"email_verified": True}, user_info
-    await run_cli("login --port 0")
+    await run_cli("access login --port 0")
     assert outcome in "".join(capsys.readouterr())
 
 
@@ -168,8 +168,8 @@ async def test_sign_in_at_a_real_provider(
     ):
         setting = json.dumps({"issuer": issuer, "rules": RULES, **client})
         assert await asyncio.to_thread(run_command, ["config", "set", "access.oidc", setting]) == OK
-        login = asyncio.create_task(run_cli(f"login --port {port}"))
+        login = asyncio.create_task(run_cli(f"access login --port {port}"))
         await fill_in_forms(await asyncio.wait_for(links.get(), 60), user)
         await login
         assert outcome in "".join(capsys.readouterr())
-        assert await run_cli("logout") == OK
+        assert await run_cli("access logout") == OK

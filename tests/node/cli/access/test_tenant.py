@@ -22,19 +22,19 @@ def test_a_tenant_is_created_used_and_changed(capsys: Capture) -> None:
     Path("token").write_text(capsys.readouterr().out)
     Path("task.toml").write_text(TASK)
     for command in (
-        "apply task.toml",
-        "apply task.toml",
-        "set yearly priority=9",
+        "task apply task.toml",
+        "task apply task.toml",
+        "task set yearly priority=9",
         "cluster",
         "tenant list",
-        "audit",
+        "access audit",
     ):
         assert run_command([*command.split(), "--token-file", "token"]) == OK
     out = capsys.readouterr().out
     assert "yearly: unchanged" in out
     assert "priority: 5 -> 9" in out.splitlines()[-1]
     assert run_command(["tenant", "set", "team", "tasks=none", "--token-file", "token"]) == FAILED
-    assert run_command(["delete", "yearly", "--yes", "--token-file", "token"]) == OK
+    assert run_command(["task", "delete", "yearly", "--yes", "--token-file", "token"]) == OK
 
 
 def test_the_tokens_of_a_deleted_tenant_stay_invalid(capsys: Capture) -> None:

@@ -19,13 +19,13 @@ def test_a_report_has_the_stages_nodes_and_causes_of_a_run(mesh: RunningNode, ca
     Path("task.json").write_text(json.dumps({"name": "reported", "limits": {"rate": 200, "batch_records": 5}, **task}))
     run_command(["submit", "task.json", "--wait"])
     capsys.readouterr()
-    assert run_command(["report", "reported", "-o", "json"]) == OK
+    assert run_command(["task", "report", "reported", "-o", "json"]) == OK
     assert [(node["node"], node["records"]) for node in json.loads(capsys.readouterr().out)["nodes"]] == [("first", 22)]
-    assert run_command(["report", "reported"]) == OK
+    assert run_command(["task", "report", "reported"]) == OK
     out = capsys.readouterr().out
     assert "Most time went to the" in out
     assert "2 records set aside by source" in out
-    assert run_command(["report", "reported", "--run", "none"]) == FAILED
+    assert run_command(["task", "report", "reported", "--run", "none"]) == FAILED
 
 
 def test_the_doctor_examines_a_node_or_says_why_none_answers(tmp_path: Path, capsys: Capture) -> None:

@@ -31,36 +31,36 @@ def test_a_name_stands_for_all_its_sinks(mesh: RunningNode, capsys: Capture) -> 
     out, _ = run_cli(capsys, "submit", write_task("two", "lake", "shop"), "--wait")
     assert "two.lake  succeeded  100%  10 records" in out
     assert "two.shop  succeeded  100%  10 records" in out
-    run_cli(capsys, "wait", "two")
+    run_cli(capsys, "task", "wait", "two")
     assert [line.split()[0] for line in run_cli(capsys, "list", "--name", "two")[0].splitlines()[1:]] == [
         "two.lake",
         "two.shop",
     ]
-    assert "name one of its tasks" in (refused := run_cli(capsys, "errors", "two", code=1)[1])
+    assert "name one of its tasks" in (refused := run_cli(capsys, "task", "errors", "two", code=1)[1])
     assert "two.lake, two.shop" in refused
-    run_cli(capsys, "delete", "two", "--yes")
+    run_cli(capsys, "task", "delete", "two", "--yes")
     assert "there is no task" in run_cli(capsys, "show", "two", code=1)[1]
 
 
 def test_each_sink_is_controlled_with_the_others_or_alone(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("held", "lake", "shop", **YEARLY))
-    run_cli(capsys, "pause", "held.shop")
+    run_cli(capsys, "task", "pause", "held.shop")
     assert get_task_states(capsys, "held") == {"held.lake": "scheduled", "held.shop": "paused"}
     for action, state in (("pause", "paused"), ("resume", "scheduled"), ("cancel", "cancelled")):
-        run_cli(capsys, action, "held")
+        run_cli(capsys, "task", action, "held")
         assert set(get_task_states(capsys, "held").values()) == {state}
-    run_cli(capsys, "retry", "held.lake")
-    assert "held.shop: priority: 5 -> 9" in run_cli(capsys, "set", "held", "priority=9")[0]
+    run_cli(capsys, "task", "retry", "held.lake")
+    assert "held.shop: priority: 5 -> 9" in run_cli(capsys, "task", "set", "held", "priority=9")[0]
 
 
 def test_what_does_not_apply_to_one_sink_is_done_for_the_others(mesh: RunningNode, capsys: Capture) -> None:
     run_cli(capsys, "submit", write_task("some", "lake", "shop", **YEARLY))
-    run_cli(capsys, "cancel", "some.lake")
-    out, _ = run_cli(capsys, "pause", "some")
+    run_cli(capsys, "task", "cancel", "some.lake")
+    out, _ = run_cli(capsys, "task", "pause", "some")
     assert "some.shop" in out
     assert "some.lake" not in out
-    run_cli(capsys, "cancel", "some")
-    assert "nothing to pause" in run_cli(capsys, "pause", "some", code=1)[1]
+    run_cli(capsys, "task", "cancel", "some")
+    assert "nothing to pause" in run_cli(capsys, "task", "pause", "some", code=1)[1]
 
 
 def test_force_collects_again_for_each_sink(mesh: RunningNode, capsys: Capture) -> None:
@@ -79,16 +79,16 @@ def test_force_collects_again_for_each_sink(mesh: RunningNode, capsys: Capture) 
 
 
 def test_apply_changes_adds_and_names_what_is_left(mesh: RunningNode, capsys: Capture) -> None:
-    assert run_cli(capsys, "apply", write_task("grown", "lake", **YEARLY))[0] == "grown.lake: submitted\n"
-    out, err = run_cli(capsys, "apply", write_task("grown", "shop", "lake", priority=7, **YEARLY))
+    assert run_cli(capsys, "task", "apply", write_task("grown", "lake", **YEARLY))[0] == "grown.lake: submitted\n"
+    out, err = run_cli(capsys, "task", "apply", write_task("grown", "shop", "lake", priority=7, **YEARLY))
     assert out == "grown.shop: submitted\ngrown.lake: priority: 5 -> 7\n"
     assert [line for line in err.splitlines() if "is at least once" not in line] == []
-    out, err = run_cli(capsys, "apply", write_task("grown", "shop", priority=7, **YEARLY))
+    out, err = run_cli(capsys, "task", "apply", write_task("grown", "shop", priority=7, **YEARLY))
     assert out == "grown.shop: unchanged\n"
     assert "grown.lake is not in grown.json" in err
-    wrong = run_cli(capsys, "apply", write_task("grown", "shop", "lake", priority=10), code=2)[1]
+    wrong = run_cli(capsys, "task", "apply", write_task("grown", "shop", "lake", priority=10), code=2)[1]
     assert "grown.json: grown.shop" in wrong
-    assert "/sinks" in run_cli(capsys, "apply", write_task("grown"), code=2)[1]
+    assert "/sinks" in run_cli(capsys, "task", "apply", write_task("grown"), code=2)[1]
 
 
 def test_changing_to_several_sinks_does_not_leave_the_old_task_running(mesh: RunningNode, capsys: Capture) -> None:
@@ -97,9 +97,9 @@ def test_changing_to_several_sinks_does_not_leave_the_old_task_running(mesh: Run
     )
     run_cli(capsys, "submit", "old.json")
     several = write_task("old", "lake", **YEARLY)
-    for command in ("submit", "apply"):
-        assert "task old exists, with one sink" in run_cli(capsys, command, several, code=1)[1]
-    run_cli(capsys, "delete", "old", "--yes")
+    for command in (["submit"], ["task", "apply"]):
+        assert "task old exists, with one sink" in run_cli(capsys, *command, several, code=1)[1]
+    run_cli(capsys, "task", "delete", "old", "--yes")
     run_cli(capsys, "submit", several)
 
 
@@ -109,7 +109,7 @@ def test_the_first_records_are_shown_once(capsys: Capture) -> None:
 
 def test_apply_explains_sinks_that_are_wrong(capsys: Capture) -> None:
     Path("wrong.json").write_text(json.dumps({"name": "wrong", "source": {"plugin": "bench"}, "sinks": {}}))
-    assert "/sinks: must hold 1 to 64 tables" in run_cli(capsys, "apply", "wrong.json", code=2)[1]
+    assert "/sinks: must hold 1 to 64 tables" in run_cli(capsys, "task", "apply", "wrong.json", code=2)[1]
 
 
 def test_a_plan_covers_each_sink_and_refuses_what_a_submit_refuses(mesh: RunningNode, capsys: Capture) -> None:

@@ -89,18 +89,25 @@ def test_commands_reach_one_site_and_never_wait(collect: Collect, mesh: RunningN
     assert "nothing was submitted" in collect("submit task.json --wait", USAGE)
     collect("submit task.json")
     one, other = (start_site(mesh, name, "plant", "meters") for name in ("one", "other"))
-    for line in ("run meters --wait", "retry meters --wait", "watch meters", "wait meters"):
+    for line in ("run meters --wait", "task retry meters --wait", "task watch meters", "task wait meters"):
         assert "no run to wait for" in collect(line, USAGE)
-    for line in ("run", "run --accept-sink", "run --full-refresh", "retry", "retry --dead-letters", "pause"):
+    for line in (
+        "run",
+        "run --accept-sink",
+        "run --full-refresh",
+        "task retry",
+        "task retry --dead-letters",
+        "task pause",
+    ):
         assert "requested at one" in collect(f"{line} meters --site one --yes")
     mesh.run(one.wait_for_assignment("meters", paused=True, runs=1, accepts=1, generation=1, retries=1, replays=1))
     assert "pausing" in collect("show meters")
     assert "requested at 2 sites" in collect("run meters")
     mesh.run(other.wait_for_assignment("meters", paused=False, runs=1, accepts=0, generation=0, retries=0, replays=0))
-    collect("resume meters --site one")
+    collect("task resume meters --site one")
     mesh.run(one.wait_for_assignment("meters", paused=False))
-    assert "no site 'none'" in collect("pause meters --site none", FAILED)
-    collect("pause --all --site one", USAGE)
+    assert "no site 'none'" in collect("task pause meters --site none", FAILED)
+    collect("task pause --all --site one", USAGE)
 
 
 def test_a_change_that_costs_sites_their_state_is_announced(

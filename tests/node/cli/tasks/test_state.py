@@ -25,7 +25,7 @@ def test_a_cursor_is_moved_and_forgotten(mesh: RunningNode, capsys: pytest.Captu
     def run_and_export(records: int) -> list[int]:
         (mesh.root / "moved.jsonl").write_text("".join(f'{{"n":{n}}}\n' for n in range(records)))
         collect("submit task.toml --wait")
-        collect("export moved all.jsonl --force")
+        collect("task export moved all.jsonl --force")
         return sorted(json.loads(line)["n"] for line in Path("all.jsonl").read_text().splitlines())
 
     Path("task.toml").write_text(TASK)
@@ -38,14 +38,14 @@ def test_a_cursor_is_moved_and_forgotten(mesh: RunningNode, capsys: pytest.Captu
     assert run_and_export(5) == [0, 1, 2, 3, 4, 4]
 
     Path("other.toml").write_text(TASK.replace('"n"', '"m"'))
-    assert "moved would start over" in collect("apply other.toml", USAGE)
+    assert "moved would start over" in collect("task apply other.toml", USAGE)
     assert json.loads(collect("state get moved"))["cursor"] == 4
     collect("state reset moved --yes")
     assert run_and_export(5) == [0, 1, 2, 3, 4]
-    collect("apply other.toml --yes")
+    collect("task apply other.toml --yes")
     assert json.loads(collect("state get moved"))["cursor"] is None
 
-    collect("delete --name move* --state failed --yes")
+    collect("task delete --name move* --state failed --yes")
     collect("show moved")
-    collect("delete --name move* --yes")
+    collect("task delete --name move* --yes")
     collect("show moved", FAILED)

@@ -58,7 +58,7 @@ class Shop:
     def collect(self, line: str, code: int = OK) -> str:
         result = run_command(shlex.split(line.replace("NAME", self.name)))
         output = "".join(self._capsys.readouterr())
-        assert result == code, (output, run_command(["errors", self.name]), self._capsys.readouterr().out)
+        assert result == code, (output, run_command(["task", "errors", self.name]), self._capsys.readouterr().out)
         return output
 
     def write_task(self, text: str, source: str = 'schema = "main"') -> None:
@@ -71,7 +71,7 @@ class Shop:
 
     def run(self, options: str = "", code: int = OK) -> dict[str, Any]:
         self.collect(f"run NAME {options}")
-        self.collect("watch NAME", code)
+        self.collect("task watch NAME", code)
         return self.read_streams()
 
     def read_streams(self) -> dict[str, Any]:
@@ -140,8 +140,8 @@ def test_a_failing_stream_keeps_its_cursor_and_holds_back_no_other(shop: Shop) -
     shop.check_folders("orders", "countries")
 
     shop.execute("ALTER TABLE items DROP note")
-    shop.collect("retry NAME")
-    shop.collect("watch NAME")
+    shop.collect("task retry NAME")
+    shop.collect("task watch NAME")
     shop.check_folders("orders", "items", "countries")
     assert count_read(shop.run()) == {"countries": 2, "items": 0, "orders": 0}
 
@@ -159,7 +159,7 @@ def test_changes_and_their_remedies_name_the_stream(shop: Shop) -> None:
     shop.collect(f"{remedy.removeprefix('collect')} --wait --yes")
     assert [row["sku"] for row in shop.select("items")] == ["a"]
     shop.write_task(task + 'streams = {orders.mode = "append", items.skip = true}')
-    (warning,) = (line for line in shop.collect("apply task.toml --yes").splitlines() if "warning" in line)
+    (warning,) = (line for line in shop.collect("task apply task.toml --yes").splitlines() if "warning" in line)
     assert "stream 'orders' have changed" in warning
 
 
@@ -179,7 +179,7 @@ def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -
 def test_changing_or_skipping_one_stream_leaves_the_others_alone(shop: Shop) -> None:
     def apply(streams: str) -> dict[str, int]:
         shop.write_task(INCREMENTAL + TO_FOLDER + streams)
-        shop.collect("apply task.toml --yes")
+        shop.collect("task apply task.toml --yes")
         return count_read(shop.run())
 
     shop.submit(INCREMENTAL + TO_FOLDER)
@@ -239,9 +239,11 @@ REPAIRED_CAST = CAST.replace("}}]", '}, null = ["NA"]}]')
 def test_a_replay_keeps_types_and_digits(shop: Shop, mode: str) -> None:
     shop.execute(ODD_ROW)
     shop.submit(mode + TO_TABLES + CAST, PARTLY, source='table = "t"')
-    Path("edited.jsonl").write_text(shop.collect("errors NAME --dead-letters").splitlines()[0].replace('"NA"', "2"))
-    shop.collect("retry NAME --file edited.jsonl")
-    assert "may now be null" not in shop.collect("watch NAME") + shop.collect("show NAME")
+    Path("edited.jsonl").write_text(
+        shop.collect("task errors NAME --dead-letters").splitlines()[0].replace('"NA"', "2")
+    )
+    shop.collect("task retry NAME --file edited.jsonl")
+    assert "may now be null" not in shop.collect("task watch NAME") + shop.collect("show NAME")
     assert [row | {"n": 0} for row in shop.select("t")] == [row | {"n": 0} for row in shop.select("t", "shop.db")]
 
 
@@ -250,14 +252,14 @@ def test_a_task_that_starts_over_drops_the_dead_letters_that_it_has_read_again(s
     shop.execute(ODD_ROW)
     shop.submit(INCREMENTAL + TO_FOLDER + CAST, PARTLY, source=source)
     shop.write_task(INCREMENTAL + TO_FOLDER + REPAIRED_CAST, source=source)
-    shop.collect("apply task.toml --yes")
+    shop.collect("task apply task.toml --yes")
     shop.run()
     assert json.loads(shop.collect("show NAME -o json"))["dead_letters"] == 0
     shop.execute("INSERT INTO t VALUES (3, 2, 'odd', '1', '1')")
     for _ in range(2):  # the second run does not read it again
         shop.collect("run NAME")
-        run_command(["watch", shop.name])
-    shop.collect("errors NAME --dead-letters")
+        run_command(["task", "watch", shop.name])
+    shop.collect("task errors NAME --dead-letters")
     assert json.loads(shop.collect("show NAME -o json"))["dead_letters"] == 1
 
 
@@ -266,10 +268,10 @@ def test_a_replay_does_not_overwrite_a_newer_row(shop: Shop) -> None:
     shop.submit(INCREMENTAL + TO_TABLES, PARTLY, source='table = "orders"')
     shop.execute("UPDATE orders SET total = 5, at = 300 WHERE id = 2")
     shop.collect("run NAME")
-    run_command(["watch", shop.name])
+    run_command(["task", "watch", shop.name])
     shop.execute("PRAGMA writable_schema = 1; UPDATE sqlite_master SET sql = replace(sql, '< 10', '< 99')", "copy.db")
-    shop.collect("retry NAME --dead-letters")
-    shop.collect("watch NAME", PARTLY)
+    shop.collect("task retry NAME --dead-letters")
+    shop.collect("task watch NAME", PARTLY)
     shop.check_tables("orders")
 
 
@@ -296,11 +298,11 @@ def test_dead_letters_are_replayed_into_their_own_streams(shop: Shop) -> None:
         "items": 1,
         "orders": 1,
     }
-    letters = shop.collect("errors NAME --dead-letters")
+    letters = shop.collect("task errors NAME --dead-letters")
     Path("fixed.jsonl").write_text(letters.replace("20.5", "2.5").replace('"qty":2', '"qty":1'))
     shop.execute("UPDATE orders SET total = 2.5 WHERE id = 2; UPDATE items SET qty = 1")
-    shop.collect("retry NAME --file fixed.jsonl")
-    shop.collect("watch NAME")
+    shop.collect("task retry NAME --file fixed.jsonl")
+    shop.collect("task watch NAME")
     shop.check_tables("orders", "items")
     assert shop.run()["orders"]["cursor"] == 200
 
@@ -326,10 +328,10 @@ def test_streams_share_one_place_on_request(shop: Shop) -> None:
     shop.submit(TO_FOLDER + "combine_streams = true")
     assert len(read_published_jsonl(shop.folder / "out")) == 6
     shop.write_task(TO_FOLDER)
-    shop.collect("apply task.toml --yes")
+    shop.collect("task apply task.toml --yes")
     assert "those of the earlier runs are still directly at" in shop.run()["countries"]["warnings"][0]
     shop.check_folders("orders", "items", "countries")
-    shop.collect("erase code DE --task NAME --yes")
+    shop.collect("task erase code DE --task NAME --yes")
     assert not [file for file in shop.folder.glob("out/**/*.jsonl") if "Germany" in file.read_text()]
 
 
@@ -347,7 +349,7 @@ def test_separating_or_combining_streams_replaces_the_rows_in_their_tables(
     shop.submit(first)
     shop.execute("DELETE FROM orders WHERE id = 1")
     shop.write_task(second)
-    shop.collect("apply task.toml --yes")
+    shop.collect("task apply task.toml --yes")
     shop.run()
     shop.check_tables("orders", "items", "countries")
 
@@ -373,17 +375,17 @@ def test_foreign_keys_in_the_sink_decide_the_order_of_the_streams(shop: Shop, mo
 
 def test_export_verify_and_erase_find_each_stream(shop: Shop) -> None:
     shop.submit(INCREMENTAL + TO_FOLDER)
-    assert "--stream: countries, items, orders" in shop.collect("export NAME all.jsonl", FAILED)
-    shop.collect("export NAME items.jsonl --stream items")
+    assert "--stream: countries, items, orders" in shop.collect("task export NAME all.jsonl", FAILED)
+    shop.collect("task export NAME items.jsonl --stream items")
     assert [*map(json.loads, Path("items.jsonl").read_text().splitlines())] == shop.select("items", "shop.db")
-    run_command(["verify"])  # it names the SQL sinks of other tests as unchecked
+    run_command(["cluster", "verify"])  # it names the SQL sinks of other tests as unchecked
     assert " 0 differences" in shop.collect("show NAME")
-    shop.collect("erase name France --task NAME --yes")
+    shop.collect("task erase name France --task NAME --yes")
     assert read_published_jsonl(shop.folder / "out/countries") == [{"code": "DE", "name": "Germany"}]
     part = next((shop.folder / "out/items").glob("0-submit*.jsonl"))
     hidden = part.rename(shop.folder / "hidden")
     try:
-        assert part.name in shop.collect("verify", FAILED)
+        assert part.name in shop.collect("cluster verify", FAILED)
     finally:
         hidden.rename(part)
 
@@ -418,8 +420,8 @@ def test_late_rows_reach_files_once_with_their_load_time(shop: Shop, sink: str, 
     shop.execute("INSERT INTO orders VALUES (3, 'x', 190), (4, 1, 201), (5, 1, 400)")
     shop.run(code=PARTLY if "schema" in source else FAILED)
     shop.execute("UPDATE orders SET total = 2 WHERE id = 3")
-    shop.collect("retry NAME")
-    shop.collect("watch NAME")
+    shop.collect("task retry NAME")
+    shop.collect("task watch NAME")
     shop.run()
     with duckdb.connect() as oracle:
         oracle.execute(f"CREATE TABLE copy AS FROM '{shop.folder}/out/orders/**/*.{sink}'")

@@ -39,7 +39,7 @@ def test_the_exit_code_is_that_of_the_new_run(mesh: RunningNode, client: Client,
     ]:
         source.write_text(lines) if lines else source.unlink()
         assert text in run_cli(capsys, "run", "w-codes", "--wait", code=code)[0].splitlines()[-1]
-        run_cli(capsys, "wait", "w-codes", code=code)
+        run_cli(capsys, "task", "wait", "w-codes", code=code)
 
 
 def test_a_retry_and_a_replay_are_awaited(mesh: RunningNode, client: Client, capsys: Capture) -> None:
@@ -136,5 +136,5 @@ def test_a_scheduled_task_is_awaited_until_its_first_run_ends(
     assert "starts one now" in out
     assert "waits until the task is due" in err
     client.start_run("w-late")
-    assert run_cli(capsys, "wait", "w-late")[0] == "w-late succeeded\n"
+    assert run_cli(capsys, "task", "wait", "w-late")[0] == "w-late succeeded\n"
     assert "no run was started" in run_cli(capsys, "submit", write_spec(spec), "--wait")[1]

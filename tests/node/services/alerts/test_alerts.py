@@ -111,7 +111,7 @@ async def test_a_silenced_failure_is_sent_after_the_silence_and_resolved(
         "firing",
         "critical",
     )
-    assert await run_cli("delete shop-a --yes") == 0
+    assert await run_cli("task delete shop-a --yes") == 0
     second = await inbox.wait_for_message("shop-a", count=2)
     assert (second["status"], second["groupKey"]) == ("resolved", first["groupKey"])
 

@@ -114,10 +114,10 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
 
     await wait_until(counted, "the task counts as failed")
     assert sum(await read_metrics(nodes, 'collect_tasks{state="failed"')) == 1
-    assert await run_cli("report feed") == 0
+    assert await run_cli("task report feed") == 0
     assert "failing" in capsys.readouterr().out
     for action in ("cancel", "delete"):
-        assert await run_cli(f"{action} --state failed --yes") == 0
+        assert await run_cli(f"task {action} --state failed --yes") == 0
     assert (await client.get_task("feed")).state == "scheduled"
 
     source.write_text('{"id": 1}\n{"id": 2}\n')
@@ -147,7 +147,7 @@ async def test_dead_letters_outlast_later_runs(
     if remedy == "replay":
         await client.control_task(remedy, "retry", {"letters": letters[1:]})
     else:
-        assert await run_cli("errors discard --discard --yes") == 0
+        assert await run_cli("task errors discard --discard --yes") == 0
         assert (await client.list_dead_letters(remedy)).items == []
 
 

@@ -52,7 +52,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
         source = {"plugin": "lines", "path": "greedy.log", "pattern": pattern}
         task = {**SMALL_TASK, "name": name, "source": source, "retry": {"delay": "10ms"}, **more}
         (node.root / "greedy.json").write_bytes(encode(task))
-        await command("apply", str(node.root / "greedy.json"), "--yes")
+        await command("task", "apply", str(node.root / "greedy.json"), "--yes")
 
     async def is_paused() -> bool:
         return (await owner.get_task(name)).state == "paused"
@@ -72,11 +72,11 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
 
     await apply("(?P<word>a+)!")
     assert await is_paused()
-    await command("resume", name)
+    await command("task", "resume", name)
     await wait_until(has_succeeded, "the corrected task has run", 120)
     assert ((await owner.get_task(name)).next_run_at is not None) == ("schedule" in more)
     if "schedule" in more:
-        await command("cancel", name)
+        await command("task", "cancel", name)
 
 
 @pytest.mark.parametrize(

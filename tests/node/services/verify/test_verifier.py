@@ -68,7 +68,9 @@ async def test_sinks_and_nodes_that_were_not_checked_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def verify() -> tuple[int, str]:
-        return await asyncio.to_thread(run_command, ["verify", "--deep", "--url", node.url]), capsys.readouterr().out
+        return await asyncio.to_thread(
+            run_command, ["cluster", "verify", "--deep", "--url", node.url]
+        ), capsys.readouterr().out
 
     source = {"plugin": "bench", "records": 3}
     with closing(RunningNode(tmp_path, "one")) as node:
