@@ -30,4 +30,3 @@ such a task differently, so once the whole mesh is upgraded, its nodes announce 
 
 PROTOCOL = 3
 OLDEST_PROTOCOL = 2
-TYPED_PROTOCOL = 3

@@ -102,7 +102,7 @@ class SourceReleases:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
         key, notes = JobKey(task.id, uuid.uuid4().hex, "measure"), {"retention": None}
-        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, notes=notes, legacy=False)
+        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, notes=notes)
         report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
         return report.notes["retention"] if report.state == "done" else None
 
@@ -130,5 +130,5 @@ class SourceReleases:
 
     async def _run_job(self, call: ReleaseSource | MeasureSlot, kind: str) -> JobReport:
         key, notes = JobKey(call.task, uuid.uuid4().hex, kind), {"owner": call.owner, "slot": call.slot}
-        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN, notes=notes, legacy=False)
+        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN, notes=notes)
         return await self._host.run_in_worker(job, RELEASE_TIMEOUT)

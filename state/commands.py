@@ -89,7 +89,6 @@ class ChangeRetryPolicy(Edit, frozen=True):
 class ReplaceSpec(Edit, frozen=True):
     """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
-    `protocol`: set if the user resets the task: the protocol that the mesh speaks.
     """
 
     kind = "replace"
@@ -98,7 +97,6 @@ class ReplaceSpec(Edit, frozen=True):
     rescheduled: bool = False
     edited: bool = False
     cursor: Any = msgspec.UNSET
-    protocol: int = 0
 
 
 class CommandSites(Command, frozen=True):

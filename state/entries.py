@@ -93,7 +93,6 @@ class TaskGroup:
     origin: str = ""
     roots: dict[str, str] = field(default_factory=dict)
     count: int = 0
-    protocol: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
     """When other nodes accepted a submit of this batch, before they had heard of the first."""
@@ -121,7 +120,8 @@ class TaskGroup:
         first, known_ms = min(self.parts.values(), default=None), self.created_ms
         if first is None or location[:3] < first[:3]:
             self.created_ms, self.origin, self.key = part.created_ms, part.origin, part.key
-            self.roots, self.content, self.protocol = part.roots, part.content, part.protocol
+            self.roots = part.roots
+            self.content = part.content
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
         self.segment = min(self.segment, segment)

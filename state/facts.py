@@ -25,7 +25,6 @@ from typing import Annotated, Any, Literal, TypeVar
 import msgspec
 import xxhash
 
-from gossip.versions import OLDEST_PROTOCOL
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -68,7 +67,6 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     content: hash of all specs of the submit, to notice a reused key with other specs.
     origin: the node that accepted the submit.
     roots: name -> fingerprint, for that node's unshared roots that the specs use.
-    protocol: the protocol that the mesh spoke.
     """
 
     tenant: str
@@ -81,7 +79,6 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     content: str = ""
     name: str | None = None
     roots: dict[str, str] = {}
-    protocol: BoundedInt = OLDEST_PROTOCOL
 
 
 class OutcomeGroup(Fact, frozen=True, array_like=True):

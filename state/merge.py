@@ -126,8 +126,6 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     reset_generation: int = 0
     """The last generation that began because the user started the task over, and not because its spec changed."""
-    reset_protocol: int = 0
-    """The protocol that the mesh spoke when the user last reset the task; 0 if that is unknown."""
     rescheduled_ms: int = 0
     """When the schedule took effect, if a replacement of the spec changed it."""
     requests: tuple[RunRequest, ...] = ()
@@ -254,7 +252,6 @@ def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact
     state["generation"] += command.generation
     if command.generation and not command.edited:
         state["reset_generation"] = state["generation"]
-        state["reset_protocol"] = max(state.get("reset_protocol", 0), command.protocol)
     if command.cursor is not msgspec.UNSET:
         state.update(cursor=command.cursor, cursor_revision=fact.revision)
     elif command.generation:

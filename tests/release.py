@@ -4,25 +4,19 @@ PREVIOUS names the revision to upgrade from. The default is the latest tag befor
 """
 
 import asyncio
-import contextlib
-import json
 import os
 import random
 import re
 import shutil
 import signal
-import sqlite3
 import subprocess
 import sys
 import sysconfig
 import tomllib
 from pathlib import Path
-from typing import Any
 
-import pyarrow.parquet as pq
 import pytest
 
-from collect_node import ProblemError
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.scenarios.load import Load
@@ -36,41 +30,6 @@ GROWING = {
     "name": "growing", "mode": "incremental", "incremental": {"field": "n"},
     "source": {"plugin": "jsonl", "path": "growing.jsonl"}, "sink": {"plugin": "jsonl", "path": "growing"},
 }  # fmt: skip
-SHOP = """
-CREATE TABLE orders (id INTEGER PRIMARY KEY, price DECIMAL(8, 2) NOT NULL, day DATE, image BLOB);
-CREATE TABLE towns (id TEXT PRIMARY KEY, day DATE);
-INSERT INTO orders VALUES (1, 1.10, '2024-01-31', x'00ff'), (2, 3, NULL, NULL);
-INSERT INTO towns VALUES ('a', '2024-02-01');
-"""
-ORDERS = {"plugin": "sql", "path": "shop.db", "table": "orders"}
-TABLES = {"plugin": "sql", "path": "shop.db", "schema": "main"}
-SALES = {"plugin": "csv", "path": "sales/*/*.csv"}
-COPIES: dict[str, dict[str, Any]] = {
-    "table": {"source": ORDERS, "sink": {"plugin": "parquet", "path": "out/table"}},
-    "database": {"source": ORDERS, "sink": {"plugin": "sql", "path": "out/database.db", "table": "t"}},
-    "folder": {"source": TABLES, "sink": {"plugin": "parquet", "path": "out/folder"}},
-    "combined": {"source": TABLES, "sink": {"plugin": "sql", "path": "out/combined.db", "table": "t"}},
-    "literal": {"source": TABLES, "sink": {"plugin": "jsonl", "path": "out/literal/{stream}"}},
-    "history": {
-        "mode": "incremental", "incremental": {"field": "id"}, "source": ORDERS,
-        "sink": {"plugin": "sql", "path": "out/history.db", "table": "t", "mode": "append"},
-    },
-    "sales": {"source": SALES, "sink": {"plugin": "parquet", "path": "out/sales"}},
-    "cast": {
-        "source": SALES, "transform": [{"plugin": "fields", "types": {"n": "number", "day": "instant"}}],
-        "sink": {"plugin": "sql", "path": "out/cast.db", "table": "t"},
-    },
-}  # fmt: skip
-NEW_FEATURES: dict[str, dict[str, Any]] = {
-    "/streams": {**COPIES["folder"], "streams": {"towns": {"skip": True}}},
-    "/combine_streams": {**COPIES["combined"], "combine_streams": True},
-    "/sites": {**COPIES["database"], "name": "shops", "sites": {}},
-    "/source/placement": {**COPIES["table"], "source": {**ORDERS, "placement": {"nodes": ["a"]}}},
-    "/sink/path": COPIES["literal"],
-    "/sink/mode": {"source": ORDERS, "sink": {**COPIES["database"]["sink"], "mode": "upsert"}},
-    "/source/types/n": {**COPIES["sales"], "source": {**SALES, "types": {"n": "decimal(8,2)"}}},
-}
-"""By the setting that version 1.0.0 lacks."""
 CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 FIRST_STEPS = """
 collect-node --version
@@ -152,8 +111,6 @@ async def check_old_node_cannot_join(mesh: Mesh, program: Path) -> None:
     print(output)
     assert code != 0
     assert "no common protocol with the mesh" in output
-    task = await submit_task(mesh.nodes[0], {**GROWING, "name": "later", "sink": {"plugin": "jsonl", "path": "later"}})
-    assert not task.legacy
 
 
 @pytest.fixture(scope="module")
@@ -189,10 +146,10 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
         assert {member.version for member in (await fetch_cluster(a)).nodes} == {VERSION}
         for line in (
             "list --token-file token",
-            "verify",
-            "audit verify",
+            "cluster verify",
+            "access audit verify",
             "backup drill",
-            "restore backup --identity key --plan",
+            "backup restore backup --identity key --plan",
         ):
             print(await run_collect(a, line))
         if (a.data / "format").read_text().splitlines()[0] != old_format:
@@ -201,82 +158,6 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs
             a.program = old
             print(output := (await a.start_and_fail())[1])
             assert f"start {VERSION} or later" in output
-
-
-def describe_outputs(folder: Path) -> dict[str, list[str]]:
-    """Return the column types and the rows in each database and each folder of files."""
-    outputs: dict[str, list[str]] = {}
-    for file in folder.rglob("[!._]*"):
-        if file.suffix == ".db":
-            with contextlib.closing(sqlite3.connect(file)) as database:
-                rows = [*database.execute("PRAGMA table_info(t)"), *database.execute("SELECT * FROM t")]
-            outputs[file.name] = list(map(repr, rows))
-        elif file.suffix in (".parquet", ".jsonl"):
-            lines = outputs.setdefault(str(file.parent.relative_to(folder)), [])
-            if file.suffix == ".jsonl":
-                lines += file.read_text().splitlines()
-            else:
-                table = pq.ParquetFile(file).read()
-                lines += [f"{row} as {', '.join(map(str, table.schema.types))}" for row in table.to_pylist()]
-    return {name: sorted(lines) for name, lines in outputs.items()}
-
-
-async def run_copies(mesh: Mesh, command: str, *names: str) -> dict[str, list[str]]:
-    """Start the tasks with this command, wait until they have succeeded, and describe all outputs."""
-    await run_collect(mesh.nodes[0], f"{command} {' '.join(names)}")
-    for name in names:
-        for node in mesh.nodes:
-            assert (await wait_for_end(node, name.removesuffix(".json"))).state == "succeeded"
-    return describe_outputs(mesh.root / "out")
-
-
-@pytest.mark.skipif("PREVIOUS" in os.environ, reason="it describes the upgrade from version 1.0.0")
-async def test_upgrade_keeps_the_output_until_a_reset(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[Path, Path]
-) -> None:
-    """The previous release is the oracle: the same source must give the same types, values and folders."""
-    monkeypatch.chdir(tmp_path)
-    mesh, files = Mesh(tmp_path, "ab", place=lambda _: NodeSetup(flags=())), [f"{name}.json" for name in COPIES]
-    with contextlib.closing(sqlite3.connect(mesh.root / "shop.db")) as database:
-        database.executescript(SHOP)
-    (mesh.root / "sales/year=2024").mkdir(parents=True)
-    (mesh.root / "sales/year=2024/0.csv").write_text("n,day\n1,2024-01-31\n2,2024-02-01\n")
-    for name, spec in COPIES.items():
-        (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **spec}))
-    a, b = mesh.nodes
-    a.program = b.program = programs[0]
-    async with mesh:
-        before = await run_copies(mesh, "submit", *files)
-        await replace_program(mesh, a, programs[1])
-        for pointer, spec in NEW_FEATURES.items():
-            with pytest.raises(ProblemError) as refusal:
-                await submit_task(a, spec)
-            assert [(item.pointer, "1.0.0" in item.message) for item in refusal.value.problem.errors] == [
-                (pointer, True)
-            ]
-        async with a.open_client() as client:
-            with pytest.raises(ProblemError, match="upgrade all nodes first"):
-                await client.add_site("berlin")
-        assert (await run_collect(a, f"apply {' '.join(files)}")).count("unchanged") == len(files)
-        assert await run_copies(mesh, "submit", *files) == before
-        await replace_program(mesh, b, programs[1])
-        await run_collect(a, f"apply {' '.join(files)}")  # it would ask before a task starts over
-        assert await run_copies(mesh, "run", *COPIES) == before
-        async with a.open_client() as client:
-            with pytest.raises(ProblemError) as refusal:
-                await client.replace_task("folder", {"name": "folder", **COPIES["literal"]}, yes=True)
-            assert (await client.add_site("berlin")).urls
-        assert "--full-refresh" in str(refusal.value.problem.errors[0].remedy)
-        after = await run_copies(mesh, "run --yes --full-refresh", "table", "folder", "literal", "sales")
-        assert after["table"] == after["folder/orders"] != before["table"]
-        assert "decimal128(8, 2), date32[day], binary" in after["table"][0]
-        assert "year" in after["sales"][0]
-        assert after.keys() >= {"folder/towns", "literal/orders", "literal/towns"}
-        for name in ("folder", "literal"):
-            assert "delete them" in await run_collect(a, f"show {name}")
-            await run_collect(a, f"erase day 2024-01-31 --task {name} --yes")
-        after = describe_outputs(mesh.root / "out")
-        assert [len(after[name]) for name in ("folder", "folder/orders", "literal/{stream}")] == [2, 1, 2]
 
 
 @pytest.fixture(scope="module")

@@ -214,16 +214,14 @@ class AsyncClient(Connection):
     async def _queue_run(self, task: Task, arguments: dict[str, Any], deadline: float, *, yes: bool) -> Task:
         while True:
             try:
-                return await self.control_task(task.id, "run", arguments, yes=yes)
+                return await self.control_task(task.id, "run", {**arguments, "queue": True}, yes=yes)
             except ProblemError as error:
                 if error.code != "running":
                     raise
-            if "queue" in arguments:
-                if monotonic() >= deadline:
-                    task.reason = "the full refresh was not started"
-                    raise WaitTimeout(runs.summarize_runs([task]))
-                await asyncio.sleep(runs.POLL_INTERVAL)
-            arguments["queue"] = True  # not at once, because a node of version 1.0.0 refuses this key
+            if monotonic() >= deadline:  # a full refresh cannot be queued
+                task.reason = "the full refresh was not started"
+                raise WaitTimeout(runs.summarize_runs([task]))
+            await asyncio.sleep(runs.POLL_INTERVAL)
 
     async def wait(
         self,
@@ -1178,10 +1176,6 @@ class AsyncClient(Connection):
 
     async def _get(self, shape: type[T], *segments: str, **query: QueryValue) -> T:
         return await self._change("GET", shape, *segments, query=query)
-
-
-Client = AsyncClient
-"""The earlier name of the class in this module. `collect_node.Client` is the synchronous client."""
 
 
 def _list_strings(values: Iterable[str]) -> list[str]:

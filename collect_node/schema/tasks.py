@@ -211,7 +211,6 @@ class Task(msgspec.Struct, kw_only=True):
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
     - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
-    - `legacy`: it keeps the types, keys and layout of version 1.0.0 until it is reset.
     - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
     - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
@@ -246,7 +245,6 @@ class Task(msgspec.Struct, kw_only=True):
     last_run: str | None = None
     last_error: str | None = None
     dead_letters: int = 0
-    legacy: bool = False
     streams: list[StreamStatus] = []
     started_run: str | None = None
     changes: ChangeStatus | None = None

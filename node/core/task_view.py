@@ -378,7 +378,6 @@ class TaskReader:
             lag_s=self.live_task.measure_lag(self.wall_ms),
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
-            legacy=self.live_task.is_legacy,
             changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),
             warnings=self._list_conflict_warnings(run),
             lost_edits=self._list_lost_edits() if self.effective.lost else [],

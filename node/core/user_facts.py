@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from gossip.versions import PROTOCOL
 from node.spec.edits import apply_spec_changes
 from node.spec.schedule import format_run_instant
 from sharding.ids import TaskId, derive_batch_name, format_task_ids
@@ -37,7 +36,6 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     writer: Writer
     roots: Mapping[str, str] = {}
     slots: int = SLOTS
-    protocol: int = PROTOCOL
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,7 +85,6 @@ def build_submit_facts(
             content=submission.content,
             name=submission.name,
             roots=dict(origin.roots),
-            protocol=origin.protocol,
         )
         facts.append((submission.batch, model.make_fact_key("b", submission.batch, start, origin.writer), part))
         start += len(specs)

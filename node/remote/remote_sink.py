@@ -215,7 +215,7 @@ async def connect_sink(
     """
     serving = Job(
         key=JobKey(job.key.task, "", "serve", job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
-        mode=job.mode, legacy=job.legacy, stream=job.stream, load_ms=job.load_ms, letters=(None,) * bool(job.letters),
+        mode=job.mode, stream=job.stream, load_ms=job.load_ms, letters=(None,) * bool(job.letters),
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(serving, node=job.sink_nodes[index]))
     session = _Session(ask, name, drain_job)

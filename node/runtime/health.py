@@ -22,7 +22,7 @@ from collect_node.schema.connections import ConnectionInfo
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta, describe_incompatible_members
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, TYPED_PROTOCOL
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
 from node.core.machine import Core
@@ -288,7 +288,7 @@ class NodeHealth:
             http=self._url if "api" in node.roles else "",
             reason=reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
-            oldest=TYPED_PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
+            oldest=PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
         )
 
     @property

@@ -34,7 +34,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.companions import explain_incomparable
 from node.spec.credentials import list_credential_warnings, refuse_url_credentials
-from node.spec.effective import SpecShape, has_placed_sides, to_legacy_form
+from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
@@ -44,7 +44,7 @@ from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.sites import check_site_queue, check_site_rules, check_site_sink, check_site_source
 from node.spec.steps import check_steps
-from node.spec.stream_rules import check_streams, is_allowed_if_legacy
+from node.spec.stream_rules import check_streams
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
@@ -123,8 +123,6 @@ class SpecChecker:
 
     `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
     `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
-    `legacy`: the tasks date from version 1.0.0, and keep its rules for several streams.
-    `is_mixed`: a node of that version is a member. It must get the specs that it would store, or it sees a change.
     `assigned`: the tasks come from the main mesh of this site; see `node.spec.assignments`.
     """
 
@@ -135,14 +133,11 @@ class SpecChecker:
         *,
         tenants: Mapping[str, TenantPolicy] = EMPTY_MAPPING,
         own: str | None = None,
-        legacy: bool = False,
-        is_mixed: bool = False,
         assigned: bool = False,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
         self._previous: SpecCache | None = None
         self._tenants, self._token_tenant = tenants, own
-        self._legacy, self._is_mixed = legacy, is_mixed
         self._assigned = assigned
         self._isolated: dict[str, PluginChecker] = {}
 
@@ -289,10 +284,7 @@ class SpecChecker:
         self._check_plugins(spec, problems, single=single)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
-        if self._legacy:
-            problems.items[:] = [item for item in problems.items if not is_allowed_if_legacy(item)]
         problems.raise_if_invalid()
-        spec = to_legacy_form(spec) if self._is_mixed else spec
         return CheckedSpec(
             _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
         )

@@ -226,14 +226,6 @@ def deletes_rows(sink: PluginTable) -> bool:
     return on_delete not in (None, "keep") or DELETES in parse_traits(sink["plugin"])
 
 
-def to_legacy_form(spec: TaskSpec) -> TaskSpec:
-    """Return the spec as version 1.0.0 stored it: without `mode = "append"`, which was the default of partial runs."""
-    if spec.mode == "full":
-        return spec
-    sinks = [{name: value for name, value in sink.items() if (name, value) != ("mode", "append")} for sink in spec.sink]
-    return msgspec.structs.replace(spec, sink=sinks)
-
-
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
     """Return the options of a plugin, without those that do not affect the result."""
     table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table

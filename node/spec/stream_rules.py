@@ -4,25 +4,16 @@ from collect_node.plugin import Sink, Source
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
-from collect_node.schema.tasks import ProblemItem
 from node.spec import streams
 from node.spec.connections import make_connection_key
 from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 
-_MIXED = "would mix the records of several streams"
-_SEVERAL_SINKS = "several sinks cannot share one position in the log of a database"
 _NEVER_PUBLISHED = (
     'source.idle_timeout: with "never" the run does not end, and files become visible only at the end of a run; '
     'remove idle_timeout, and set a schedule, such as schedule = "every 1m"'
 )
-_UNNAMED = f"has {streams.PLACEHOLDER}, but"
-
-
-def is_allowed_if_legacy(item: ProblemItem) -> bool:
-    """Check whether version 1.0.0 had no such error, so that the tasks from that time may have it."""
-    return item.message.startswith((_MIXED, _UNNAMED, _SEVERAL_SINKS, f"{OWN_TABLES} reads"))
 
 
 def check_streams(
@@ -39,7 +30,7 @@ def check_streams(
         problems.add("/streams", f"has no effect, because {reason}", remedy=remedy)
     if source.captures_changes and len(spec.sink) > 1:
         remedy = "write each as [sinks.NAME], so that it follows the log at its own pace"
-        problems.add("/sink", _SEVERAL_SINKS, remedy=remedy)
+        problems.add("/sink", "several sinks cannot share one position in the log of a database", remedy=remedy)
     sinks, label = [], streams.get_stream_label(spec.source, source)
     for index, table in enumerate(spec.sink):
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
@@ -52,7 +43,7 @@ def check_streams(
             if separate and source.captures_changes and sink.routes_changes and not (is_file or sink.mirrors_changes):
                 _check_shared_queue(table, pointer, problems)
             elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
-                problems.add(pointer, _MIXED, remedy=remedy)
+                problems.add(pointer, "would mix the records of several streams", remedy=remedy)
             elif (
                 separate and source.captures_changes and not (is_file or sink.separates_streams or sink.mirrors_changes)
             ):
@@ -102,7 +93,8 @@ def _check_unnamed_stream(
         if option not in sink.stream_options and streams.has_placeholder({option: table[option]}):
             reason = "all streams are collected as one" if combined else "the source does not name its stream"
             remedy = "remove combine_streams" if combined else 'set stream = "NAME" in [source]'
-            problems.add(f"{pointer}/{escape_pointer(option)}", f"{_UNNAMED} {reason}", remedy=remedy)
+            message = f"has {streams.PLACEHOLDER}, but {reason}"
+            problems.add(f"{pointer}/{escape_pointer(option)}", message, remedy=remedy)
 
 
 def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: SpecProblems) -> None:

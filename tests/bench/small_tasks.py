@@ -24,7 +24,7 @@ import msgspec
 import psutil
 import uvloop
 
-from collect_node.client.client import Client
+from collect_node.client.client import AsyncClient
 from node.cli.cluster.bench import count_ended_tasks
 from tests.bench import rates
 from tests.scenarios.mesh import Mesh
@@ -77,7 +77,7 @@ def run_item_server() -> Iterator[str]:
             process.kill()
 
 
-async def measure_node(client: Client, node: psutil.Process, api: str, sink: Any, numbers: range) -> Round:
+async def measure_node(client: AsyncClient, node: psutil.Process, api: str, sink: Any, numbers: range) -> Round:
     lines = [msgspec.json.encode({"source": {"plugin": "http", "url": f"{api}/{n}"}, "sink": sink}) for n in numbers]
     total = count_ended_tasks(await client.get_cluster()) + len(lines)
     began, cpu = time.monotonic(), rates.read_cpu_seconds(node)

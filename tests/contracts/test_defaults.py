@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.client.client import Client
+from collect_node.client.client import AsyncClient
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -122,7 +122,7 @@ def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeyp
     }
 
     async def run_task(node: RunningNode) -> Task:
-        async with Client([node.url]) as client:
+        async with AsyncClient([node.url]) as client:
             return await wait_for_task(client, (await client.submit_task(task)).id)
 
     with closing(RunningNode(tmp_path, "authors")) as node:

@@ -16,11 +16,9 @@ import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from node.spec.versions import list_new_features
 
 from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node.schema.connections import ConnectionSpec
-from collect_node.schema.spec import TaskSpec
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_task, set_rate, wait_for_end, wait_until
@@ -288,11 +286,6 @@ async def test_the_notices_and_errors_of_a_remote_sink_reach_the_run(
     (nodes["b"].root / "text.db").write_text("not a database, " * 100)
     with pytest.raises(RunFailed, match=r"sink sqlite: .*not a"):
         await run_new_task(client, {"source": source, "sink": sink | {"path": "text.db"}, "retry": {"attempts": 1}})
-
-
-def test_version_1_lacks_the_placement_of_a_side() -> None:
-    spec = TaskSpec(source={"plugin": "bench", **AT_A}, sink=[{"plugin": "bench", **AT_B}])
-    assert [*list_new_features(spec)] == ["/source/placement", "/sink/placement"]
 
 
 async def test_mistakes_are_explained(client: AsyncClient) -> None:

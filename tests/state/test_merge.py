@@ -188,7 +188,7 @@ def test_an_ended_run_is_not_live() -> None:
         (RetryRun("second", origin="first"), "retry", {"origin": "first"}, "second"),
     ],
 )
-def test_commands_are_stored_as_version_1_0_reads_them(
+def test_commands_are_stored_without_their_defaults(
     command: Command, kind: str, arguments: dict[str, object], run: str
 ) -> None:
     fact = encode_command(command, revision=1, at_ms=2, indices=[0])

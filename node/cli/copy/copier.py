@@ -323,7 +323,7 @@ class Copier:
                 return
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
-        spec = ReplaceSpec(job.task.data, generation=generation - current, protocol=node.core.protocol)
+        spec = ReplaceSpec(job.task.data, generation=generation - current)
         if self._options.reload and not replaces:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)

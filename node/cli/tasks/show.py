@@ -393,8 +393,6 @@ def format_task(task: Task, names: NodeNames) -> str:
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"
-    if task.legacy:
-        head["output"] = "types, keys and layout as in version 1.0.0, until `collect run --full-refresh`"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
     if (changes := task.changes) and (changes.tables or changes.dead_letters):
         lines = [f"table {at.name} is {at.state}" + (f": {at.reason}" if at.reason else "") for at in changes.tables]

@@ -6,8 +6,6 @@ import msgspec
 
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
-from gossip.member import negotiate_protocol
-from gossip.versions import TYPED_PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
@@ -152,10 +150,7 @@ class Leasing:
         ]
 
     def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
-        """See `derive_sides`. A node of version 1.0.0 can neither call a remote sink nor run one."""
-        metas = [member.meta for member in self.scheduler.ownership.members.values()]
-        if negotiate_protocol(metas) < TYPED_PROTOCOL and not needs.has_placed_sides:
-            return [needs]
+        """See `derive_sides`."""
         return derive_sides(needs, self.node_facts, self.inspect_plugin)
 
     def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:
@@ -391,7 +386,6 @@ class Leasing:
             spec=specs[0],
             token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
-            legacy=ledger.batches[group.batch].protocol < TYPED_PROTOCOL,
             replaces=True,  # only tasks with mode "full" are queued in bulk
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
         )

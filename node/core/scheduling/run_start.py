@@ -308,7 +308,6 @@ def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad, mesh_id
         origin=loaded.run,
         as_caller=mesh_id == PRIVATE_MESH_ID,
         pause=task.needs_quorum,
-        legacy=task.is_legacy,
     )
 
 
@@ -403,7 +402,6 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         least=run.min_records if run.solo or plans else 0,
         notes=source_state,
         schema=run.schema,
-        legacy=task.is_legacy,
         load_ms=run.load_ms,
         replaced=_find_replaced_positions(task, run) if plans and not source_state else None,
     )

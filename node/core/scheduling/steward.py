@@ -507,7 +507,7 @@ class Steward:
         token = self.scheduler.ensure_claim(task.id.slot)
         spec = definition.spec
         source = str(spec.source["plugin"])
-        sharded = self._sharded(source) and not (self._resumes(source) and (spec.combine_streams or task.is_legacy))
+        sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
         run = create_run(
             task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_companion(spec)
         )

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from collect_node.plugin import ordering
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
-from gossip.versions import TYPED_PROTOCOL
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dependencies import UpstreamState, find_triggered_run
@@ -80,11 +79,6 @@ class LiveTask:
     @property
     def tenant(self) -> str:
         return self.group.tenant
-
-    @property
-    def is_legacy(self) -> bool:
-        """Whether the task keeps the output of version 1.0.0, because it dates from then and was not reset since."""
-        return max(self.group.protocol, self.desired.reset_protocol) < TYPED_PROTOCOL
 
     @property
     def is_short(self) -> bool:

@@ -74,7 +74,7 @@ class ChangeWatcher:
         for task in self._list_tasks():
             size = self._core.slot_sizes.get(task.id)
             changes = describe_changes(task, now_ms, size)
-            if changes is None and not task.is_legacy:  # it has no checkpoint yet
+            if changes is None:  # it has no checkpoint yet
                 began_ms = max([task.group.created_ms, *(request.at_ms for request in task.desired.requests[:1])])
                 changes = ChangeStatus(lag_s=(now_ms - began_ms) / 1000, retained_bytes=size.retained if size else None)
             if changes is not None:

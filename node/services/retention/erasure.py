@@ -56,28 +56,23 @@ class EraseRecords(Call[tuple[int, str | None]], name="erase"):
     tenant: str
     spec: bytes
     erasure: Erasure
-    legacy: bool = True
     streams: list[StreamPlan] = []
     """Each of several streams has its own sinks. Those that the source no longer has are included."""
     sink_nodes: tuple[str, ...] = ()
 
 
-def _list_destinations(
-    call: EraseRecords, registry: Registry
-) -> Iterator[tuple[int, PluginTable, StreamPlan | None, bool]]:
-    """Yield the index and table of each sink, with each stream that it writes, and `Job.legacy`.
+def _list_destinations(call: EraseRecords, registry: Registry) -> Iterator[tuple[int, PluginTable, StreamPlan | None]]:
+    """Yield the index and table of each sink, with each stream that it writes.
 
-    The files from before a reset may remain where all streams shared one folder, or `{stream}` was taken literally.
+    A folder with a subfolder for each stream may still hold files from before an edit, when all streams shared it.
     """
     streams: list[StreamPlan | None] = [*call.streams] or [None]
     for index, table in enumerate(decode_spec(call.spec).sink):
-        yield from ((index, table, stream, call.legacy) for stream in streams)
-        if call.legacy or registry.locate_output(table) is None:
+        yield from ((index, table, stream) for stream in streams)
+        if not call.streams or registry.locate_output(table) is None or has_placeholder(table):
             continue
-        if has_placeholder(table):
-            yield index, table, None, True
-        elif call.streams and makes_subfolders(table, registry.get_sink(table["plugin"])):
-            yield index, table, None, False
+        if makes_subfolders(table, registry.get_sink(table["plugin"])):
+            yield index, table, None
 
 
 class SinkErasures:
@@ -98,7 +93,7 @@ class SinkErasures:
         streams = [
             StreamPlan(state.plan.name, state.plan.label) for state in states if state.plan.name and state.plan.sinks
         ]
-        call = EraseRecords(task.tenant, task.effective.raw, erasure, task.is_legacy, streams, sink_nodes)
+        call = EraseRecords(task.tenant, task.effective.raw, erasure, streams, sink_nodes)
         try:
             return await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
@@ -109,14 +104,13 @@ class SinkErasures:
         erasure, tenant = call.erasure, call.tenant
         locks = TaskLocks(self._host.rpc.call_local, tenant, lambda: "an erasure")
         count, problems = 0, []
-        for index, table, stream, legacy in _list_destinations(call, self._host.registry):
+        for index, table, stream in _list_destinations(call, self._host.registry):
             job = Job(
                 key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
                 tenant=tenant,
                 spec=call.spec,
                 token=NO_TOKEN,
                 notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
-                legacy=legacy,
                 stream=stream,
                 sink_nodes=call.sink_nodes,
             )

@@ -74,7 +74,7 @@ class DeliveryRoutes:
             raise build_refusal(429, "site-limit", f"the site {site} has sent malformed data", retry_after=wait)
         spec, key = task.spec, JobKey(task.id, "", "receive")
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
-        job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, legacy=False, site=site)
+        job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, site=site)
         job = msgspec.structs.replace(job, notes={"earlier_specs": task.list_earlier_specs()})
         return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
 

@@ -14,7 +14,6 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site, SiteInvitation
 from collect_node.schema.spec import Name
 from collect_node.site_status import list_backlog_losses
-from gossip.versions import TYPED_PROTOCOL
 from node.api.context import Caller, record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.response import Reply
@@ -190,9 +189,6 @@ class SiteRoutes:
 
     def _check_addition(self, body: SiteBody, caller: Caller) -> SiteRecord | None:
         """Return the site that has this name now. Raises Refused if it cannot be added."""
-        if self._host.core.protocol < TYPED_PROTOCOL:
-            remedy = "upgrade all nodes first; `collect cluster` shows their versions"
-            raise build_refusal(409, "version", f"a member of the mesh still runs version 1.0.0; {remedy}")
         if (site := self._records.find_site(body.name)) is None:
             count = sum(caller.tenant in (None, other.tenant) for other in self._records.by_key.values())
             if len(self._records.by_key) >= MAX_SITES or (caller.tenant and count >= MAX_SITES_PER_TENANT):

@@ -36,7 +36,7 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
             name=f"{task.id}.{kind}",
         )
         origin = SubmitOrigin(
-            protocol=core.protocol, node=task.group.origin, writer=core.writer, roots=task.group.roots,
+            node=task.group.origin, writer=core.writer, roots=task.group.roots,
             slots=core.config.slots,
         )  # fmt: skip
         return user_facts.build_submit_facts(

@@ -68,7 +68,7 @@ from node.source_slots import SourceReleases
 from node.spec import credentials
 from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
-from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
+from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.model import RequestBody
 from node.spec.streams import (
@@ -857,7 +857,7 @@ def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, reg
     require_same_kind(before, spec)
     if spec == reader.effective.current:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
-    starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)
+    starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     if starts_over and options.reload:
         _require_reloadable(reader, spec, registry)
@@ -895,30 +895,26 @@ def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Comm
     raise build_refusal(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
 
 
-def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry, *, legacy: bool) -> bool:
+def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:
     """Check whether a change of the spec starts a new generation. Changes in `[streams]` affect only their streams."""
-    first, second = (
-        extract_spec_identity(to_legacy_form(at) if legacy else at, registry, legacy=legacy) for at in (before, after)
-    )
-    return bool(first != second)
+    return bool(extract_spec_identity(before, registry) != extract_spec_identity(after, registry))
 
 
-def extract_spec_identity(spec: TaskSpec, registry: Registry, *, legacy: bool = False) -> Any:
+def extract_spec_identity(spec: TaskSpec, registry: Registry) -> Any:
     """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
     plugin = registry.find_source(spec.source["plugin"])
     source = drop_operational_options(plugin, extract_identity(spec.source))
     has_own_places = plugin is not None and (
         not get_stream_label(spec.source, plugin) or all(map(has_placeholder, spec.sink))
     )
-    if plugin is not None and has_own_places and not (legacy or spec.combine_streams):
+    if plugin is not None and has_own_places and not spec.combine_streams:
         source = {name: value for name, value in source.items() if name not in plugin.stream_filters}
     transforms = [
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
     sinks = extract_sink_identities(spec, registry)
-    combined = legacy or spec.combine_streams
-    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, combined)
+    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
 
 
 def _set_cursor(
@@ -933,7 +929,7 @@ def _set_cursor(
     _require_idle_task(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
-        return ReplaceSpec(canonical, generation=1, protocol=reader.core.protocol)
+        return ReplaceSpec(canonical, generation=1)
     if has_separate_streams(reader.facts):
         remedy = "`collect run TASK --full-refresh --stream NAME` collects one of them again"
         raise build_refusal(409, "no-state", f"each stream of the task has its own cursor; {remedy}")
@@ -966,7 +962,7 @@ def _build_next_generation(reader: TaskReader, spec: TaskSpec) -> ReplaceSpec:
     generation = reader.effective.generation
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
-    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step, protocol=reader.core.protocol)
+    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step)
 
 
 def _require_idle_task(reader: TaskReader) -> None:

@@ -13,7 +13,6 @@ from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import PerSecond
 from collect_node.schema.tasks import TERMINAL, Run, Shard
-from gossip.versions import TYPED_PROTOCOL
 from node.api.context import record_change
 from node.api.request import Confirmed, IdempotencyKey
 from node.api.response import respond_json
@@ -162,9 +161,7 @@ class TaskDiffs:
 
     def _check_comparison(self, task: TaskReader, comparison: Comparison) -> None:
         spec = task.effective.spec
-        if self._store.core.protocol < TYPED_PROTOCOL:
-            reason = "a member of the mesh still runs version 1.0.0; upgrade all nodes first"
-        elif comparison.quick and comparison.repair:
+        if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
         elif spec.sites is not None:
             reason = (
@@ -273,7 +270,6 @@ def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
         state=task.get_state()[0],
         last_run=task.get_last_run_state(),
         copied_at=max(filter(None, ended), default=None),
-        legacy=task.live_task.is_legacy,
         generation=generation,
         streams={name: msgspec.structs.replace(state, source_state={}) for name, state in states.items()},
         known=merge.merge_seen_fields(task.facts, generation),

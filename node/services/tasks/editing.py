@@ -75,7 +75,7 @@ class TaskEdits:
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:
         if task.run is None and before.sites is None:
             return []
-        if should_start_over(before, after, self._registry, legacy=task.legacy):
+        if should_start_over(before, after, self._registry):
             return [explain_start_over(after, self._registry)]
         return list_stream_warnings(before, after, self._registry)
 

@@ -91,7 +91,7 @@ class Exporter:
 def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[PluginTable]:
     """Return the sinks of one stream of the task. Raises Refused if it has several, and `name` is none of them."""
     streams = {stream.name: stream for stream in task.streams if stream.name}
-    if task.changes and not task.legacy:
+    if task.changes:
         spec = msgspec.convert(task.spec, TaskSpec)
         tables = [locate_change_sink(spec, table, registry) for table in narrow_spec(spec, None, registry).sink]
         if bool(name) != any(map(has_placeholder, tables)):
@@ -103,7 +103,7 @@ def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[Plugin
         what = f"no stream {name!r}" if name else "several streams"
         raise build_refusal(409, "no-stream", f"the task has {what}; {known}")
     sinks: list[PluginTable] = task.spec["sink"]
-    if task.legacy or not (name or any(map(has_placeholder, sinks))):
+    if not (name or any(map(has_placeholder, sinks))):
         return sinks
     plan = StreamPlan(name, streams[name].label or "") if name else None
     return narrow_spec(msgspec.convert(task.spec, TaskSpec), plan, registry).sink

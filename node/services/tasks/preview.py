@@ -124,9 +124,9 @@ class TaskPreviews:
         before = msgspec.convert(existing.spec, TaskSpec)
         plan.task = existing.id
         plan.changes = diff_specs(existing.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
-        if strip_range(before, legacy=existing.legacy) != strip_range(spec, legacy=existing.legacy):
+        if strip_range(before) != strip_range(spec):
             plan.does = "refuse"
-            if should_start_over(before, spec, self._host.registry, legacy=existing.legacy):
+            if should_start_over(before, spec, self._host.registry):
                 plan.warnings.append(explain_start_over(spec, self._host.registry))
                 plan.anew = True
         else:

@@ -138,7 +138,7 @@ class TaskPlacement(msgspec.Struct):
     errors: list[ErrorEntry]
     running: list[ActiveShard]
     sink_nodes: list[list[NodeId]] = []
-    """The nodes that can run each sink. Version 1.0.0 sends none."""
+    """The nodes that can run each sink."""
 
 
 class ReadPlacement(TaskCall[TaskPlacement], name="needs"):

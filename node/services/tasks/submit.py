@@ -10,7 +10,6 @@ from aiohttp import web
 
 from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
-from gossip.versions import TYPED_PROTOCOL
 from node.api.context import Caller
 from node.api.request import Confirmed, GivenKey, decode_task, read_body
 from node.api.response import JSON, TOML, respond_json, respond_task
@@ -34,11 +33,9 @@ from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, SpecCache, SpecChecker
 from node.spec.connections import extract_identity
-from node.spec.effective import cache_checked_spec, decode_spec, to_legacy_form
+from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
-from node.spec.stream_rules import is_allowed_if_legacy
-from node.spec.versions import find_placeholders, list_new_features
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
@@ -153,75 +150,22 @@ class TaskSubmits:
         specs = await self.check_task_file(call.task)
         return (await self.submit_tasks(specs, key=call.key, durability=None)).ids
 
-    @property
-    def _is_mixed(self) -> bool:
-        """Whether a node of version 1.0.0 is a member. All tasks are then legacy, but such a node does not say so."""
-        return self._host.core.protocol < TYPED_PROTOCOL
-
-    def build_checker(self, own_tenant: str | None = None, *, legacy: bool = False) -> SpecChecker:
+    def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
         host = self._host
-        return SpecChecker(
-            host.registry,
-            host.health.build_spec_context,
-            tenants=host.quotas.tenants,
-            own=own_tenant,
-            legacy=legacy,
-            is_mixed=self._is_mixed,
-        )
+        return SpecChecker(host.registry, host.health.build_spec_context, tenants=host.quotas.tenants, own=own_tenant)
 
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
-        try:
+        with refuse_invalid_spec():
             return await self.build_checker(own_tenant).check_file_async(task_file)
-        except InvalidSpec as error:
-            return await self.recheck_legacy_file(task_file, own_tenant, error)
 
     async def check_replacement(self, task_file: Any, own_tenant: str | None) -> CheckedSpec:
         """Check the spec that is to replace that of an existing task. Raises Refused."""
-        try:
+        with refuse_invalid_spec():
             spec = self.build_checker(own_tenant).check_task_object(task_file)
-        except InvalidSpec as error:
-            (spec,) = await self.recheck_legacy_file(task_file, own_tenant, error)
         await self.run_service_checks([spec])
         return spec
-
-    async def recheck_legacy_file(
-        self, task_file: Any, own_tenant: str | None, error: InvalidSpec
-    ) -> list[CheckedSpec]:
-        """Accept a file despite its `error` if its tasks date from version 1.0.0, which allowed it. Raises Refused."""
-        with refuse_invalid_spec():
-            if all(map(is_allowed_if_legacy, error.items)):
-                specs = await self.build_checker(own_tenant, legacy=True).check_file_async(task_file)
-                if all([await self._find_legacy_spec(checked) for checked in specs]):
-                    return specs
-            raise error
-
-    async def _find_legacy_spec(self, checked: CheckedSpec) -> TaskSpec | None:
-        """Return the spec of the existing task with this name, if it keeps the output of version 1.0.0."""
-        if not (checked.name and (task_id := await self._replicas.find_named_task(checked.name, checked.tenant))):
-            return None
-        task = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
-        return msgspec.convert(task.spec, TaskSpec) if task.legacy or self._is_mixed else None
-
-    async def _check_new_features(self, checked: CheckedSpec) -> None:
-        """Refuse what a node of version 1.0.0 cannot run, and a new `{stream}` that would be taken literally."""
-        registry = self._host.registry
-        placeholders = find_placeholders(checked.spec, registry)
-        before = await self._find_legacy_spec(checked) if placeholders else None
-        known = find_placeholders(before, registry) if before else {}
-        pointers = [pointer for pointer, value in placeholders.items() if known.get(pointer) != value]
-        if self._is_mixed:
-            pointers += list_new_features(checked.spec)
-            message = "needs a newer version than 1.0.0, which a member of the mesh still runs"
-            remedy = "upgrade all nodes first; `collect cluster` shows their versions"
-        elif before:
-            message = "has {stream}, but the task keeps the layout of version 1.0.0"
-            remedy = f"run `collect run {checked.name} --full-refresh` first, or submit it under a new name"
-        else:
-            return
-        if pointers:
-            raise build_validation_error([ProblemItem(pointer=at, message=message, remedy=remedy) for at in pointers])
 
     async def _check_submit_body(
         self, request: web.Request, body: bytes, own_tenant: str | None
@@ -231,10 +175,8 @@ class TaskSubmits:
         if is_json and self._spec_cache and (checked := checker.check_against_cache(self._spec_cache, body)):
             return [checked], False
         task_file = decode_task(request, body)
-        try:
+        with refuse_invalid_spec():
             specs = await checker.check_file_async(task_file)
-        except InvalidSpec as error:
-            return await self.recheck_legacy_file(task_file, own_tenant, error), "sinks" in task_file
         if is_json:
             self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
         return specs, "sinks" in task_file
@@ -247,10 +189,7 @@ class TaskSubmits:
 
     async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Do as `admit_tasks`, but let a tenant at its quota pass: it may still change its tasks."""
-        canonical, is_mixed = [checked.data for checked in specs], self._is_mixed
-        for checked in specs:
-            if is_mixed or (checked.name and b"{stream}" in checked.data):
-                await self._check_new_features(checked)
+        canonical = [checked.data for checked in specs]
         for service in self._host.services:
             for check in service.checks:
                 await check(specs[0].tenant, canonical)
@@ -408,7 +347,6 @@ class TaskCreator:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
                 origin = SubmitOrigin(
-                    protocol=self._core.protocol,
                     node=call.origin,
                     writer=self._core.writer,
                     roots=call.roots,
@@ -486,8 +424,7 @@ class TaskCreator:
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
         submitted, deleted = decode_spec(submission.specs[0]), reader.desired.deleted
-        legacy = reader.live_task.is_legacy
-        if not deleted and strip_range(spec, legacy=legacy) != strip_range(submitted, legacy=legacy):
+        if not deleted and strip_range(spec) != strip_range(submitted):
             raise _build_other_spec_error(submission, spec, submitted)
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
@@ -499,9 +436,9 @@ class TaskCreator:
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
-            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1, protocol=self._core.protocol)]
+            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1)]
         elif anew or spec.range != submitted.range:
-            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew), protocol=self._core.protocol))
+            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
         if commands and not call.confirmed:
             self._require_confirmation(reader, submitted, commands)
         start = StartRun(name_run("submit", reader, key), force=force)
@@ -544,9 +481,9 @@ def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 
-def strip_range(spec: TaskSpec, *, legacy: bool) -> dict[str, Any]:
+def strip_range(spec: TaskSpec) -> dict[str, Any]:
     """Return the spec for comparison: the same name with another range is the same task."""
-    fields: dict[str, Any] = msgspec.to_builtins(to_legacy_form(spec) if legacy else spec)
+    fields: dict[str, Any] = msgspec.to_builtins(spec)
     if spec.range is not None:
         fields["range"] = spec.range.field
     for table in (fields["source"], *fields["sink"]):

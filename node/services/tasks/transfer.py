@@ -8,7 +8,6 @@ from typing import Literal
 from aiohttp import web
 
 from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
-from gossip.versions import TYPED_PROTOCOL
 from node.api.request import read_typed_body
 from node.api.route import get, post
 from node.calls import Call, handles
@@ -91,8 +90,6 @@ class HistoryTransfer:
         entry, roots = history.group, self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
-        if self._core.protocol < TYPED_PROTOCOL and not history.build_task().is_legacy:
-            raise ValueError("a node has version 1.0.0, which would change the task's output; upgrade all nodes first")
         named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
@@ -110,7 +107,7 @@ class HistoryTransfer:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
         if history.build_task().group.created_ms < self._host.settings.get_tenant_epoch(task.spec.tenant):
             raise ValueError("the task is older than the deletion of a tenant of that name; submit it there instead")
-        checked = self._submits.build_checker(legacy=history.build_task().is_legacy).check_line(task.raw)
+        checked = self._submits.build_checker().check_line(task.raw)
         if checked.spec.isolated != task.spec.isolated:
             raise ValueError("it isolates the tenant, and this task is not isolated; submit the task there instead")
         await self._submits.admit_tasks([checked])

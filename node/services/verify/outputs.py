@@ -219,7 +219,7 @@ def _list_stream_sinks(registry: Registry, reader: TaskReader) -> Iterator[tuple
     """Yield the name and the sinks of each stream that is published. The name is "" if the task has only one."""
     spec, generation = reader.effective.spec, reader.effective.generation
     if not has_separate_streams(reader.facts):
-        known = not reader.live_task.is_legacy and registry.find_source(spec.source["plugin"])
+        known = registry.find_source(spec.source["plugin"])
         yield from (("", sink) for sink in (narrow_spec(spec, None, registry) if known else spec).sink)
         return
     for name, state in collect_stream_states(reader.facts).items():
@@ -259,7 +259,7 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
 def _has_history(registry: Registry, reader: TaskReader) -> bool:
     """The files of a history do not belong to the runs of its task."""
     source = registry.find_source(reader.effective.spec.source["plugin"])
-    return source is not None and source.captures_changes and not reader.live_task.is_legacy
+    return source is not None and source.captures_changes
 
 
 def _find_folder(registry: Registry, sink: PluginTable, spec: TaskSpec) -> str | None:

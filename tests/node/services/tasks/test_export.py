@@ -36,7 +36,7 @@ def do_nothing(_pieces: int) -> None: ...
 async def export_folder(root: Path, meanwhile: Callable[[int], None] = do_nothing, *, plugin: str = "jsonl") -> bytes:
     """`meanwhile(n)` is called after the n-th piece."""
     exporter = Exporter(REGISTRY, FolderRoots({"default": root}))
-    task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]}, streams=[], changes=None, legacy=False)
+    task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]}, streams=[], changes=None)
     placement: Any = SimpleNamespace(task=task, sink_nodes=[], nodes=[SimpleNamespace(id="a", eligible=True)])
 
     async def ask(_node: str, call: ReadExportPiece) -> ExportPiece:
