@@ -26,7 +26,6 @@ The node uses these modules to find and configure any plugin:
 
     registry         finds the installed plugins by kind and name
     option_decoding  decodes a plugin's options, reports all errors at once, and resolves secrets
-    option_renames   translates renamed options between their old and their new spelling
     reference        describes options for `collect plugins show` and for the documentation
 
 Several plugins share these:

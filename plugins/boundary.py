@@ -50,7 +50,7 @@ class BoundaryState(msgspec.Struct, array_like=True):
 
     `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `null_cursor`: the keys of the
     rows without a usable value. Both are None if they are unknown or too many. `tie_count`, `null_cursor_count`: the
-    number of these rows; version 1.0.0 did not save them. `low`: where the overlap begins; the ties are then all its
+    number of these rows. `low`: where the overlap begins; the ties are then all its
     rows. `checksum`: that of the ties of an overlap.
     """
 

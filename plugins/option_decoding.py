@@ -21,7 +21,6 @@ import msgspec
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
 from collect_node.plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
 from collect_node.plugin.options import OptionProblem
-from plugins.option_renames import has_renames, to_current_spelling
 
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 OptionPath = tuple[str, ...]
@@ -70,7 +69,7 @@ def decode_options(kind: type[OptionsT], data: Mapping[str, Any]) -> OptionsT:
 
 def build_converter(kind: type[OptionsT]) -> Callable[[Mapping[str, Any]], OptionsT]:
     """Return a faster `decode_options` for many tables. Its msgspec.ValidationError explains nothing."""
-    if _list_secret_paths(kind) or has_renames(kind):
+    if _list_secret_paths(kind):
         return functools.partial(decode_options, kind)
     return functools.partial(msgspec.convert, type=kind)
 
@@ -160,13 +159,9 @@ def _find_secrets(kind: Any, at: OptionPath) -> Iterator[tuple[OptionPath, bool 
 def _substitute_secrets(
     kind: type[msgspec.Struct], data: Mapping[str, Any], secret: Callable[[str], str]
 ) -> tuple[Any, list[OptionProblem]]:
-    """Return the data in the current spelling, with `secret(NAME)` for each `{secret: NAME}`, and the errors."""
-    plain, old_spellings = to_current_spelling(kind, data)
-    problems = [
-        OptionProblem(pointer=pointer, message=f"is the old name of {new}, which is given too", remedy=f"remove {old}")
-        for pointer, old, new, is_duplicate in old_spellings
-        if is_duplicate
-    ]
+    """Return the data with `secret(NAME)` for each `{secret: NAME}`, and the errors."""
+    plain: Any = data
+    problems: list[OptionProblem] = []
     for path, strict in _list_secret_paths(kind):
         plain = _replace_at_path(plain, path, "", functools.partial(_substitute_secret, strict, secret, problems))
     return plain, problems

@@ -89,9 +89,6 @@ class Registry:
         for kind, base in BASES.items():
             for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_rank_entry_point):
                 registry._register_entry_point(kind, point)
-        for point in known.select(group="collect_node.collectors"):  # the group of 1.0.0
-            error = "rename its entry-point group collect_node.collectors to collect_node.sources, and reinstall it"
-            registry._entries.setdefault(("collector", point.name), _Registration(point.load, None, error=error))
         return registry
 
     def _register_entry_point(self, kind: str, point: importlib.metadata.EntryPoint) -> None:

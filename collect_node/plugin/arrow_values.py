@@ -36,13 +36,11 @@ class ColumnConverter:
 
     Args:
         parse_json: False: the values of a JSON column become `JsonText`.
-        legacy: As in 1.0.0, NaN and infinity become null and are counted in `not_finite`, and JSON stays a string.
 
     """
 
-    def __init__(self, *, parse_json: bool = True, legacy: bool = False) -> None:
-        self._parse_json, self._legacy = parse_json, legacy
-        self.not_finite = 0
+    def __init__(self, *, parse_json: bool = True) -> None:
+        self._parse_json = parse_json
 
     def convert_column(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
         """Return the values of a column. Raises ValueError, OverflowError or an error of Arrow.
@@ -56,7 +54,7 @@ class ColumnConverter:
             return self.convert_column(column.dictionary_decode(), wrapped)
         if isinstance(kind, pa.UuidType):
             return [None if value is None else str(value) for value in column.to_pylist()]
-        if isinstance(kind, pa.JsonType) and not self._legacy:
+        if isinstance(kind, pa.JsonType):
             decode = from_json if self._parse_json else JsonText
             return [None if text is None else decode(text) for text in column.storage.to_pylist()]
         if isinstance(kind, pa.BaseExtensionType) and not isinstance(kind, pa.Bool8Type):
@@ -74,9 +72,9 @@ class ColumnConverter:
         if wrapped is not None and wrapped.type != kind:
             return _format_int96(column, wrapped)
         if types.is_temporal(kind):
-            return _format_times(column) if self._legacy else _name_infinite_times(column, _format_times(column))
+            return _name_infinite_times(column, _format_times(column))
         if types.is_floating(kind):
-            return self._convert_floats(column.cast(pa.float64()))
+            return _convert_floats(column.cast(pa.float64()))
         values: list[Any] = column.to_pylist()
         if isinstance(next((value for value in values if value is not None), None), bytes):
             return [None if value is None else base64.b64encode(value).decode() for value in values]
@@ -92,12 +90,13 @@ class ColumnConverter:
             for row, valid in zip(rows, column.is_valid().to_pylist(), strict=True)
         ]
 
-    def _convert_floats(self, column: pa.Array) -> list[Any]:
-        finite = pc.if_else(pc.is_finite(column), column, None)
-        if finite.null_count != column.null_count and not self._legacy:
-            return [value if value is None or math.isfinite(value) else str(value) for value in column.to_pylist()]
-        self.not_finite += finite.null_count - column.null_count
-        return list(finite.to_pylist())
+
+def _convert_floats(column: pa.Array) -> list[Any]:
+    """NaN and infinity become text, because JSON has no such numbers."""
+    values: list[Any] = column.to_pylist()
+    if pc.all(pc.is_finite(column), min_count=0).as_py():
+        return values
+    return [value if value is None or math.isfinite(value) else str(value) for value in values]
 
 
 def check_unique_names(names: Sequence[str]) -> None:

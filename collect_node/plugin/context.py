@@ -200,7 +200,6 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         shared: Objects that outlive the job, such as connection pools. All jobs of one tenant in one worker process
             share this dict. Make a key of your own class and of all options that the object depends on, including
             secrets. The process may end without notice.
-        legacy: The task has published under version 1.0.0 and was not reset since, so its output must keep its form.
         count_changed_values: `(field, reason, count)` tells the user that values were not stored exactly, for example
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
@@ -241,7 +240,6 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     max_download: int = MAX_DOWNLOAD
     permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
     shared: dict[Hashable, Any] | None = None
-    legacy: bool = False
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
     refresh_command: str = "collect run TASK --full-refresh"

@@ -282,7 +282,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
         batch_bytes: End it earlier if it reaches about this many bytes.
         accepts_structs: The records are only encoded, so each may be a `msgspec.Struct` instead of a dict.
         accepts_columns: All transforms and sinks are `typed`, so records may be `Columns`, and values in Python form
-            need no conversion. Otherwise JSON forms are cheapest. False for a `legacy` task.
+            need no conversion. Otherwise JSON forms are cheapest.
         changes: For a source that `captures_changes`.
         interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
         is_preview: The records are only shown, as by `collect try`, so the source should store nothing.

@@ -210,7 +210,7 @@ class SchemaEvolution:
             return
         if field.nullable and not column.nullable:
             column = self._change_column(replace(column, nullable=True), "may now be null")
-        if column.type != types.NULL and (field.inferred or self._context.legacy or field.name in self._overrides):
+        if column.type != types.NULL and (field.inferred or field.name in self._overrides):
             return
         wanted = self._choose_field(field)
         if types.widen_type(column.type, wanted.type) is None:
@@ -269,7 +269,7 @@ class SchemaEvolution:
         pinned = column.name in self._fixed or name in self._overrides
         codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
         converted, misfits = self._convert_values(column, own, values)
-        while misfits and (own is None or self._context.legacy):
+        while misfits and own is None:
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
             if self._context.site and self._has_destination and types.widen_type(wider, column.type) != wider:
                 wider = self._choose_lossless_type(column, wider)
@@ -302,7 +302,7 @@ class SchemaEvolution:
             return values, {}
         convert = build_converter(column.type, lambda target, value: self._handle_special_value(column, target, value))
         # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
-        is_plain = own in (None, column.type) or column.type.kind == "text" or self._context.legacy
+        is_plain = own in (None, column.type) or column.type.kind == "text"
         decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
         converted, misfits = list[Any](), dict[int, str]()
         for value in values:
@@ -312,7 +312,7 @@ class SchemaEvolution:
             except (ValueError, TypeError, LookupError, RecursionError) as error:
                 misfits[len(converted)] = str(error)
                 converted.append(value)
-        if own is None and not (column.name in self._overrides or column.name in self._fixed or self._context.legacy):
+        if own is None and not (column.name in self._overrides or column.name in self._fixed):
             self._count_other_kinds(column, values, converted)
         return converted, misfits
 

@@ -43,27 +43,9 @@ def about(description: str, *examples: Any, **bounds: Any) -> msgspec.Meta:
     return msgspec.Meta(description=description, examples=list(examples) or None, **bounds)
 
 
-def formerly(name: str = "", /, **values: str) -> msgspec.Meta:
-    """Declare the old spelling of a renamed option, so that existing tasks keep working.
-
-    Task files may then use either spelling. The old one gets a warning, and giving both is an error. The plugin sees
-    only the new spelling. The mesh stores the old one, so never remove this declaration.
-
-    Args:
-        name: The old name of the option. Omit it if only values were renamed.
-        values: The old spelling of each renamed value, as `new="old"`. For a list or table, annotate its item type.
-
-    Example:
-        on_delete: Annotated[Literal["keep", "soft_delete"], formerly("gone", soft_delete="mark")] = "keep"
-
-    """
-    return msgspec.Meta(extra={"former_name": name, "former_values": values})
-
-
 Idle = Annotated[
     Annotated[float, msgspec.Meta(gt=0)] | Literal["never"],
     about("End the run after this many seconds without a new record. `never`: run until the task is stopped.", 60),
-    formerly("idle"),
 ]
 """For sources that have no end, such as queues."""
 

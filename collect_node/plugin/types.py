@@ -56,7 +56,7 @@ TYPE_WORDS = (
 )
 """What `parse_type` takes, for error messages and documentation."""
 
-_ALIASES = {"integer": "int64", "number": "float64", "instant": "timestamp"}
+_ALIASES = {"integer": "int64", "number": "float64"}
 _PLAIN_KINDS = {*INTEGER_RANGES, *FLOAT_KINDS, "null", "boolean", "binary", "date", "interval", "uuid", "json"}
 _TOKEN = re.compile(r'\s*("(?:[^"\\]|\\.)*"|\w+|\S)')
 _MAX_DEPTH = 100

@@ -38,7 +38,7 @@ from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
-from node.spec.plugins import KINDS, MAX_HINTS, PluginChecker, describe_plugin_usage
+from node.spec.plugins import KINDS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
@@ -48,7 +48,6 @@ from node.spec.stream_rules import check_streams
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
-from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry
 from plugins.upstream import BUFFER_PREFIX
 
@@ -104,18 +103,15 @@ class SpecCache(msgspec.Struct, frozen=True):
         parsed = self.shape.parse_source(text)
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
-        source, hints = parsed[0], self.hints
+        source = parsed[0]
         if self.may_have_placeholders and has_placeholders(source):
             return None
-        if self.shape.has_renames:
-            source, old_spellings = to_stored_spelling(type(parsed[1]), source)
-            hints = (*(spelling.format_hint("/source") for spelling in old_spellings[:MAX_HINTS]), *hints)
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
         has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
         has_references = has_references or (b"?" in data and bool(list_credential_warnings(spec)))
         large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
-        return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, hints)
+        return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
 
 
 class SpecChecker:
@@ -210,7 +206,7 @@ class SpecChecker:
         usage = describe_plugin_usage(checked.spec) if can_ignore else None
         hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
         options = {field.encode_name for field in msgspec.structs.fields(source_class.Options)}
-        may_have_placeholders = has_renames(source_class.Options) or not CHECKED_OPTIONS.isdisjoint(options)
+        may_have_placeholders = not CHECKED_OPTIONS.isdisjoint(options)
         try:
             return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints, may_have_placeholders)
         except RecursionError:  # the text has a key twice, and the first value was not checked

@@ -10,7 +10,6 @@ import msgspec
 from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.option_decoding import build_converter
-from plugins.option_renames import has_renames, to_current_spelling
 from plugins.upstream import DELETES, parse_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
@@ -222,7 +221,7 @@ def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
 
 def deletes_rows(sink: PluginTable) -> bool:
     """Check whether an upsert removes or marks the rows that the source no longer has."""
-    on_delete = sink.get("on_delete", sink.get("gone"))  # a stored spec may have the old spelling
+    on_delete = sink.get("on_delete")
     return on_delete not in (None, "keep") or DELETES in parse_traits(sink["plugin"])
 
 
@@ -231,10 +230,9 @@ def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) ->
     table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table
     if plugin is None:
         return table
-    options, _ = to_current_spelling(plugin.Options, table)
-    if isinstance(url := options.get("url"), str):
-        options = {**options, "url": _drop_login_settings(url, plugin.operational_options)}
-    return _drop_keys(options, plugin.operational_options, "")
+    if isinstance(url := table.get("url"), str):
+        table = {**table, "url": _drop_login_settings(url, plugin.operational_options)}
+    return _drop_keys(table, plugin.operational_options, "")
 
 
 def _drop_keys(table: PluginTable, dropped: frozenset[str], prefix: str) -> PluginTable:
@@ -303,7 +301,6 @@ class SpecShape:
         self._rest = _decode_sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
         self._plugin = _decode_table(self._rest.pop("source"))["plugin"]
         self._convert = build_converter(source_class.Options)
-        self.has_renames = has_renames(source_class.Options)
 
     def parse_source(self, text: bytes) -> tuple[PluginTable, Any] | None:
         """Return the source of a task, as a table and as the plugin's options. Secrets in them are names.

@@ -38,7 +38,6 @@ from plugins.option_decoding import (
     list_recipients,
     list_secrets,
 )
-from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry, UnknownPlugin
 
 MAX_CHECKED_FILES = 100
@@ -123,11 +122,6 @@ class PluginChecker:
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites)
-        if has_renames(plugin.Options):
-            stored, old_spellings = to_stored_spelling(plugin.Options, table)
-            table.clear()
-            table.update(stored)
-            problems.hints += [spelling.format_hint(pointer) for spelling in old_spellings[:MAX_HINTS]]
         return plugin
 
     def bind_connection(self, role: str, table: Any, tenant: str, pointer: str, problems: SpecProblems) -> None:

@@ -12,7 +12,6 @@ from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.streams import PLACEHOLDER, get_stream_label, list_all_transforms, list_stream_filters
-from plugins.option_renames import has_renames, to_stored_spelling
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")
@@ -92,10 +91,6 @@ def check_site_source(
     elif source is None or not connection:
         return plugins.check_source(table, usage, problems, placed=True), table
     elif (sample := _check_with_any_connection(source, table, usage, plugins, problems)) is not None:
-        if has_renames(source.Options) and not problems.has_error_at("/source"):
-            stored, _ = to_stored_spelling(source.Options, table)
-            table.clear()
-            table.update(stored)
         return source, sample
     return None, table
 

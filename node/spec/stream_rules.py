@@ -37,7 +37,7 @@ def check_streams(
             sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
             # The mesh stores idle_timeout under its former name.
             is_file = sink.locate_output(str(table.get("path"))) is not None
-            if spec.source.get("idle") == "never" and is_file and not source.captures_changes:
+            if spec.source.get("idle_timeout") == "never" and is_file and not source.captures_changes:
                 problems.hints.append(_NEVER_PUBLISHED)
             _check_own_tables(spec, table, plugins, pointer, problems)
             if separate and source.captures_changes and sink.routes_changes and not (is_file or sink.mirrors_changes):

@@ -75,7 +75,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         key = (
             [path[0] for path in paths] if all(len(path) == 1 for path in paths) else ()
         )  # a nested field is no column
-        schema = parse_json_schema(entry.get("json_schema"), key, legacy=self.context.legacy)
+        schema = parse_json_schema(entry.get("json_schema"), key)
         return Stream(name=entry["name"], schema=schema)
 
     def has_cursor(self, entry: Record) -> bool:

@@ -46,23 +46,21 @@ MAX_SCALE = 18
 """Digits after the point. Taps give a column without a fixed scale a tiny `multipleOf`, such as 1e-38."""
 
 _NAME_BY_CLASS = {bool: "boolean", int: "integer", float: "number", Decimal: "number", list: "array", dict: "object"}
-_LEGACY_KEYWORDS = ({"type": "boolean"}, {"type": "integer"}, {"type": "number"}, {"format": "date-time"})
 
 
-def parse_json_schema(schema: Any, key: Any, *, legacy: bool) -> Schema:
+def parse_json_schema(schema: Any, key: Any) -> Schema:
     """Return the fields that have a type. Programs often break their schemas, so no field is NOT NULL.
 
     Numbers count as inferred: a fraction in an integer field then widens its column, and is not a dead letter.
     """
     properties = schema.get("properties") if isinstance(schema, dict) else None
-    parse = _parse_legacy_property if legacy else _parse_property
     fields = [
-        Field(name, parsed, inferred=not legacy and parsed.kind in ("int64", "float64", "decimal"))
+        Field(name, parsed, inferred=parsed.kind in ("int64", "float64", "decimal"))
         for name, part in (properties.items() if isinstance(properties, dict) else ())
-        if isinstance(part, dict) and (parsed := parse(part))
+        if isinstance(part, dict) and (parsed := _parse_property(part))
     ]
     key = [key] if isinstance(key, str) else key or ()
-    return Schema(tuple(fields), () if legacy else tuple(key))
+    return Schema(tuple(fields), tuple(key))
 
 
 def _list_type_names(part: Record) -> list[Any]:
@@ -97,16 +95,9 @@ def _parse_variant(part: Record) -> Type | None:
     return None
 
 
-def _parse_legacy_property(part: Record) -> Type | None:
-    """Version 1.0.0 knew no unions, and only the formats date and date-time."""
-    names, is_dated = _list_type_names(part), part.get("format") in ("date", "date-time")
-    return _parse_variant({"type": names[0], "format": is_dated and part["format"]}) if len(names) == 1 else None
-
-
-def build_property(declared: Type | None, classes: set[type], *, legacy: bool) -> Record:
+def build_property(declared: Type | None, classes: set[type]) -> Record:
     """Build the JSON Schema of a field. It allows the `classes` of its values, because targets check each record."""
     keywords = KEYWORDS_BY_KIND.get(declared.kind if declared else "", {})
-    keywords = {} if legacy and keywords not in _LEGACY_KEYWORDS else keywords
     wanted = keywords.get("type", "string")
     names = {_NAME_BY_CLASS.get(value_class, "string") for value_class in classes - {type(None)}} or {wanted}
     if "integer" in names and "number" in {*names, wanted}:

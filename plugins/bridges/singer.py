@@ -61,7 +61,7 @@ class TapSource(CatalogSource[TapOptions]):
     def parse_catalog_stream(self, entry: Record) -> Stream:
         key = _get_stream_metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
         name = entry.get("tap_stream_id") or entry["stream"]
-        return Stream(name=name, schema=parse_json_schema(entry.get("schema"), key, legacy=self.context.legacy))
+        return Stream(name=name, schema=parse_json_schema(entry.get("schema"), key))
 
     def has_cursor(self, entry: Record) -> bool:
         return str(_get_stream_metadata(entry).get("replication-method")).upper() == "INCREMENTAL"
@@ -144,7 +144,7 @@ class TapSource(CatalogSource[TapOptions]):
             case {"type": "SCHEMA", "stream": str(stream), "schema": dict(schema)} if self._accepts_stream(stream):
                 name = self.request.stream or stream
                 key = self.schemas[name].key if name in self.schemas else message.get("key_properties")
-                self.schemas[name] = parse_json_schema(schema, key, legacy=self.context.legacy)
+                self.schemas[name] = parse_json_schema(schema, key)
             case {"type": "BATCH"}:
                 raise Permanent(
                     f"{process.name} sends files, not records; remove batch_config from config", code="program"
@@ -225,9 +225,9 @@ class TargetSink(ProgramSink[TargetOptions]):
 
     def list_preamble(self) -> Iterator[Record]:
         for stream, fields in self._types.items():
-            declared, legacy = self._declared[stream], self.context.legacy
-            names = [*fields] if legacy else [*declared, *fields]
-            properties = {name: build_property(declared.get(name), fields[name], legacy=legacy) for name in names}
+            declared = self._declared[stream]
+            names = [*declared, *fields]
+            properties = {name: build_property(declared.get(name), fields[name]) for name in names}
             schema = {"type": "object", "properties": properties | self.options.properties}
             yield {"type": "SCHEMA", "stream": stream, "schema": schema, "key_properties": self.shard.key}
 

@@ -179,19 +179,12 @@ class ProgramSource(Source[OptionsT]):
                     schema, is_empty = self.schemas.get(batch.stream, Schema()), is_empty and not batch.records
                     if is_empty and self.request.stream and ProgramCheckpoint(*batch.end).done:
                         yield Batch(batch.stream, [], batch.start, batch.start, schema=schema)
-                    batch.schema = self._narrow_schema(schema, batch.records)
+                    batch.schema = schema if batch.records else Schema()
                     yield batch
             if not (batcher.skip or batcher.differs):
                 return
             self.context.log("the program gives other records now, so some may come twice", records=checkpoint.rows)
             checkpoint.rows = 0
-
-    def _narrow_schema(self, schema: Schema, records: Sequence[Record]) -> Schema:
-        """Version 1.0.0 created no column for a field that no record has."""
-        if not self.context.legacy:
-            return schema if records else Schema()
-        present = set[str]().union(*records)
-        return Schema(tuple(field for field in schema.fields if field.name in present))
 
     async def _run_program(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
         invocation = await self.build_invocation(from_json(state))
@@ -206,12 +199,11 @@ class ProgramSource(Source[OptionsT]):
         if not batcher.skip:
             yield batcher.close_batch(done=True)
 
-    def _convert_constant(self, name: str) -> str | None:
+    def _convert_constant(self, name: str) -> str:
         """Return the JSON form of NaN or Infinity. Only a typed sink can store it as a number."""
         if not self._is_typed:
-            form = "null" if self.context.legacy else "text"
-            self.context.count_changed_values(self.options.program, f"NaN or infinity was stored as {form}", 1)
-        return None if self.context.legacy else str(float(name))
+            self.context.count_changed_values(self.options.program, "NaN or infinity was stored as text", 1)
+        return str(float(name))
 
 
 class CatalogOptions(ProgramOptions, kw_only=True):

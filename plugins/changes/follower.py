@@ -81,7 +81,7 @@ class LogFollower:
         self._latest_end: Any = None
         self._poll_at = self._committed_at = 0.0
         self._parts = 0
-        self._is_numbered = not (self._task.mirrors or source.context.legacy)
+        self._is_numbered = not self._task.mirrors
         self._changed_at = time.monotonic()
         self._in_transaction = self._caught_up = self._urgent = self._is_dirty = self.needs_commit = False
         self._is_first = self._has_copy = False
@@ -131,7 +131,7 @@ class LogFollower:
         source, since = self._source, self._context.request.since
         stored, known = self._context.resume or (since.value if since else None), None
         if stored is not None:
-            known = msgspec.convert(source.upgrade_position(stored, self._context), ChangePosition)
+            known = msgspec.convert(stored, ChangePosition)
             known.warnings = []
         self._position = await source.open_log(self._context, known)
         self._is_first = self._position is not known

@@ -122,10 +122,6 @@ class LogSource(Source[OptionsT]):
 
     # ---- the log
 
-    def upgrade_position(self, stored: Any, context: CollectContext) -> Any:  # noqa: ARG002 -- for others
-        """Return a stored position in the form of `ChangePosition`, if an earlier version has stored another."""
-        return stored
-
     @abstractmethod
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
         """Begin to read the log after `position`, or at its end. Return `position`, or a new one without tables.

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.options import InvalidOption, about, formerly
+from collect_node.plugin.options import InvalidOption, about
 from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector, is_truthy
 
@@ -54,12 +54,10 @@ class ResponseRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             "`retry`: ask again, as often as `[retry]` says. `fail`: the run fails.",
             "ignore",
         ),
-        formerly("means", accept="records", ignore="nothing", retry="again", fail="error"),
     ]
     retry_after: Annotated[
         float | str | None,
         about("Seconds to wait, or the path to a delay or a retry time in the response.", 5, "header:X-Retry-In"),
-        formerly("after"),
     ] = None
 
     def __post_init__(self) -> None:

@@ -17,7 +17,6 @@ from collect_node.plugin.options import (
     about,
     check_headers,
     check_hosts,
-    formerly,
     report_ignored,
 )
 from plugins.formats import check_layouts
@@ -76,12 +75,10 @@ class Endpoint(PluginOptions, kw_only=True):
     has_more: Annotated[
         str | None,
         about("Whether another page follows. False, 0 or nothing: this page is the last.", "meta.has_more"),
-        formerly("more"),
     ] = None
     response_actions: Annotated[
         list[ResponseRule],
         about("Rules for responses that the defaults would misread.", [{"status": 404, "action": "ignore"}]),
-        formerly("answers"),
     ] = []
     cache: Annotated[
         Annotated[float, msgspec.Meta(ge=0, le=1e8)] | None,
@@ -148,7 +145,6 @@ class HttpOptions(Endpoint, kw_only=True):
     add_fields: Annotated[
         dict[str, Any],
         about("Fields to add to each record.", {"project": "{parent.id}", "read_at": "{now}"}),
-        formerly("add"),
     ] = {}
     formats: Annotated[
         dict[str, str],

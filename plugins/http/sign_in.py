@@ -24,7 +24,6 @@ from collect_node.plugin.options import (
     about,
     check_headers,
     check_hosts,
-    formerly,
     report_ignored,
 )
 from plugins.http.answer import check_selector, classify_response
@@ -76,7 +75,6 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     token_path: Annotated[
         str,
         about("The path of the token in the response. Without it, a login uses cookies.", "data.token"),
-        formerly("take"),
     ] = ""
 
     def __post_init__(self) -> None:

@@ -38,7 +38,6 @@ from collect_node.plugin.options import (
     Secret,
     about,
     check_headers,
-    formerly,
 )
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
@@ -59,7 +58,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
         dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "HOOK_TOKEN"}})
     ] = {}
     auth: Annotated[Auth | None, about("How to sign in.")] = None
-    batch_size: Annotated[int, about("The most records in one request.", 1), formerly("batch")] = 500
+    batch_size: Annotated[int, about("The most records in one request.", 1)] = 500
     body: Annotated[
         AnySecret,
         about(

@@ -43,7 +43,7 @@ def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: Pen
     versions = [format_columns(stored.fields, ()), staged.columns, format_columns(marks, ())]
     known, needed = stored.index_fields(), {split_time_unit(text)[0] for text in staged.partition}
     fields: dict[str, Field] = {}
-    for field in parse_columns(unify_columns(versions, legacy=False)).schema.fields:
+    for field in parse_columns(unify_columns(versions)).schema.fields:
         if field.type == types.NULL and field.name in needed:
             raise Permanent(f"partition: {field.name} has no value yet; name its type in `types`", code="partition")
         if table.context.site and not _has_plain_names(field):  # it could make the table unreadable for all sites

@@ -36,7 +36,7 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     """Put files one after the other. Raises Permanent if their columns conflict."""
     listed = list(parts)
     last = next((part for part in reversed(listed) if part.columns), StagedRows())
-    columns = unify_columns([part.columns for part in listed], legacy=False)
+    columns = unify_columns([part.columns for part in listed])
     return replace(last, columns=columns, files=[file for part in listed for file in part.files])
 
 

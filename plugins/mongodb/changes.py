@@ -18,7 +18,7 @@ from typing import Annotated, Any
 
 from collect_node.plugin import CollectContext, Field, Permanent, PluginContext, Schema, Stream
 from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview
-from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.types import TEXT
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage
@@ -58,7 +58,7 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
     ] = []
     exclude: Annotated[list[str], about("Collections to leave out. Wildcards are allowed.", ["audit_*"])] = []
     initial_snapshot: Annotated[
-        bool, about("Whether the first run begins by reading the existing documents.", False), formerly("existing")
+        bool, about("Whether the first run begins by reading the existing documents.", False)
     ] = True
     idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records of `collection`. By default its name.", "orders")] = ""
@@ -146,19 +146,6 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             return [await describe_collection(at) for at in await self._mongo.list_collections(views=False)]
 
     # ---- the log
-
-    def upgrade_position(self, stored: Any, context: CollectContext) -> Any:
-        """Version 1.0.0 stored extended JSON: the token, and during the first load the last `_id` in "after"."""
-        if not isinstance(stored, str):
-            return stored
-        old, rules = from_position(stored), context.changes.get_rules(self.only_table)
-        token, tables = encode_token(old["token"]), {}
-        state = {"digest": rules.digest, "refreshed": rules.refreshed}
-        if "after" not in old:
-            tables[self.only_table] = {**state, "live": True}
-        elif not context.changes.mirrors:  # a mirror is loaded anew, because it loads aside
-            tables[self.only_table] = {**state, "load": "load-0", "ranges": [[to_position(old["after"]), None, True]]}
-        return {"log": {"token": token, "time": _read_token_time(token) - 1, "event": 0}, "tables": tables}
 
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
         with translate_mongo_errors(self.options):

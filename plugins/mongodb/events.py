@@ -79,7 +79,7 @@ def decode_records(data: bytes, context: CollectContext, plugin: PluginContext) 
     A field that is named like one of a change gets the prefix `_source`.
     """
     records, rejected = decode_documents(data, TYPED_OPTIONS if context.accepts_columns else JSON_OPTIONS)
-    reserved = CHANGE_FIELDS if context.changes.mirrors or plugin.legacy else (*CHANGE_FIELDS, TABLE, SEQUENCE)
+    reserved = CHANGE_FIELDS if context.changes.mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE)
     for record in records:
         for name in reserved:
             if name in record:

@@ -108,8 +108,8 @@ class ChangeCollections:
 
     async def add_batch(self, batch: Batch, documents: Sequence[bytes]) -> None:
         """Keep a batch for the next commit. `documents`: its records after `convert_record`, encoded."""
-        step, name = batch.change or ChangeStep(), self.pattern.name
-        name = name if self.plugin.legacy else name.replace(STREAM_PLACEHOLDER, batch.stream)
+        step = batch.change or ChangeStep()
+        name = self.pattern.name.replace(STREAM_PLACEHOLDER, batch.stream)
         target = self._name_hidden(name, step.load) if step.load else name
         await self._claim_for_sites(name)
         if step.action == "begin":

@@ -58,7 +58,7 @@ from plugins.mongodb.connection import (
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDelete, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
-from plugins.mongodb.types import NATIVE, OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
+from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.option_kinds import LOGIN
 from plugins.tables.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
@@ -76,7 +76,7 @@ MAX_MIRRORED_BYTES = 16 << 20
 class MongoSinkOptions(MongoOptions, kw_only=True):
     role: ClassVar[str] = "readWrite"
     types: Annotated[
-        dict[str, BsonTypeName],
+        dict[str, str],
         about(
             "The [types](../types.md) to store fields with, or `objectid`. A dot leads into objects and lists.",
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
@@ -135,7 +135,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             self._positions: Collection = self._target.database[POSITIONS]
             if site and not context.changes:
                 await sites.open_collection(self._target, context.task)
-            if context.changes and (context.mode == "upsert" or not self.context.legacy):
+            if context.changes:
                 await self._open_changes()
             elif self.options.on_delete != "keep":
                 raise Permanent("on_delete needs a source of changes, such as mongodb-changes", code="options")
@@ -148,7 +148,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             return await self._load_checkpoint()
 
     async def _open_changes(self) -> None:
-        if STREAM_PLACEHOLDER in self.options.url and not self.context.legacy:
+        if STREAM_PLACEHOLDER in self.options.url:
             raise Permanent("the changes of all tables go into one database; remove {stream} from url", code="options")
         self._changes = ChangeCollections(
             self._target, self._context, self.context, self.options.on_delete, await self._has_transactions()
@@ -340,7 +340,7 @@ class MongoSink(Sink[MongoSinkOptions]):
 
     def _encode_batch(self, batch: Batch) -> list[bytes]:
         """Encode the records as BSON. Raises RecordError if MongoDB cannot hold one."""
-        encoder = DocumentEncoder(batch.schema, batch.records, self.options.types, legacy=self.context.legacy)
+        encoder = DocumentEncoder(batch.schema, batch.records, self.options.types)
         key = self._context.key if self._changes is None else batch.schema.key
         documents = [self._encode_record(record, encoder, key) for record in batch.records]
         for (field, reason), count in encoder.changed.items():

@@ -6,8 +6,7 @@ every kind of `_id`. A position is the `_id` of the last document read.
 A full run reads one `snapshot`. Other runs end at the highest `_id` that existed when they were planned. An
 incremental run also has an upper bound for its field; see `plugins.mongodb.incremental`.
 
-`ShardPlan.end` is the last position of the shard and a `CursorWindow`, which is None in a full run. Plans of version
-1.0.0 have the position of the field's highest value in place of the window.
+`ShardPlan.end` is the last position of the shard and a `CursorWindow`, which is None in a full run.
 """
 
 import contextlib
@@ -144,7 +143,7 @@ class MongoSource(Source[MongoSourceOptions]):
             collection = await self._mongo.require_collection(request.stream)
             if (selector := request.range or request.since) is not None:
                 await _check_field_exists(collection, selector.field)
-            self.schema = Schema() if self.context.legacy else await _sample_schema(collection, self._user_filter)
+            self.schema = await _sample_schema(collection, self._user_filter)
             if request.range is not None:
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
@@ -247,7 +246,7 @@ class MongoSource(Source[MongoSourceOptions]):
     def _build_filter(self, context: CollectContext, low: Any) -> MongoFilter:
         """Build the filter for the rest of the shard after this `_id`."""
         request, shard = context.request, context.shard
-        end, limit = shard.end or (None, None)
+        end = shard.end[0] if shard.end else None
         parts = [match_id_range(low, None if end is None else from_position(end)), self._user_filter]
         if request.range is not None and shard.covers is not None:
             parts.append(match_range_superset(request.range.field, *shard.covers))
@@ -256,8 +255,6 @@ class MongoSource(Source[MongoSourceOptions]):
             parts.append(
                 match_range_superset(since.field, since.value) if window is None else window.build_filter(since)
             )
-            if isinstance(limit, str) and (until := from_position(limit)) is not None:
-                parts.append({"$nor": [{since.field: {"$gt": until}}]})  # keeps values of other kinds
         return {"$and": parts}
 
     @property
@@ -267,7 +264,7 @@ class MongoSource(Source[MongoSourceOptions]):
 
 
 def _parse_window(shard: ShardPlan) -> CursorWindow | None:
-    return msgspec.convert(shard.end[1], CursorWindow) if shard.end and isinstance(shard.end[1], dict) else None
+    return msgspec.convert(shard.end[1], CursorWindow) if shard.end and shard.end[1] is not None else None
 
 
 async def read_pages(

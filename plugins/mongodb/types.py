@@ -12,7 +12,7 @@ import uuid
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Any
 
 import bson
 from bson.binary import UUID_SUBTYPE, Binary
@@ -25,14 +25,12 @@ from bson.objectid import ObjectId
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.options import formerly
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
 
 NATIVE = ("mongodb", "bson")
 """Marks a field whose values already have their types, so that the sink must not parse its texts."""
 OBJECT_ID = "objectid"
-BsonTypeName = Annotated[str, formerly(objectid="id")]
 FROM_NATIVE = {
     "bool": "boolean",
     **dict.fromkeys(("int", "long"), "int64"),
@@ -59,8 +57,6 @@ TO_NATIVE = {
     **dict.fromkeys(("json", "null"), "that of each value"),
 }
 """The BSON type of each kind, as docs/types.md and `collect try` show it."""
-_LEGACY_KINDS = ("timestamp", "binary", "decimal")
-"""The only kinds that version 1.0.0 did not store in their JSON form."""
 _PLAIN_CLASSES = {str, float, bool, bytes, Int64, type(None)}
 
 
@@ -159,12 +155,12 @@ def choose_bson_field(field: Field, named: str | None) -> Field:
 class DocumentEncoder:
     """Encodes records as BSON. `changed` counts the values that were not stored exactly, by field and reason."""
 
-    def __init__(self, schema: Schema, records: Sequence[Record], types: Mapping[str, str], *, legacy: bool) -> None:
+    def __init__(self, schema: Schema, records: Sequence[Record], types: Mapping[str, str]) -> None:
         self._types = types
         self._declared = {
             field.name: field
             for field in schema.fields
-            if field.name not in types and _needs_conversion(field, records, legacy=legacy)
+            if field.name not in types and _needs_conversion(field, records)
         }
         self.changed: Counter[tuple[str, str]] = Counter()
 
@@ -243,10 +239,8 @@ def _keep_value(value: Any) -> Any:
 _INTEGER_CLASSES: dict[str, Callable[[Any], Any]] = {"int64": Int64, "uint32": Int64, "uint64": Decimal}
 
 
-def _needs_conversion(field: Field, records: Sequence[Record], *, legacy: bool) -> bool:
+def _needs_conversion(field: Field, records: Sequence[Record]) -> bool:
     """Check whether the values of a field may be in JSON form. A guessed type counts only if they are all texts."""
-    if legacy:
-        return field.type.kind in _LEGACY_KINDS
     if field.native == NATIVE or field.type.kind in ("text", "json", "null"):
         return False
     if field.inferred and field.native is None:

@@ -130,18 +130,6 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
 
     # ---- the log
 
-    def upgrade_position(self, stored: Any, context: CollectContext) -> Any:
-        """Version 1.0.0 has followed one table. `copying`: its first load had not ended."""
-        if "file" not in stored:
-            return stored
-        rules, table = context.changes.get_rules(self.only_table), self.only_table
-        state = TableState(live=True, digest=rules.digest, refreshed=rules.refreshed)
-        return {
-            "log": {"file": stored["file"], "at": stored["at"]},
-            "tables": {table: msgspec.to_builtins(state)} if table and not stored.get("copying") else {},
-            "delivered": {table: stored["rows"]} if stored.get("rows") else {},
-        }
-
     async def measure_retention(self) -> float | None:
         units = {"binlog_expire_logs_seconds": 1, "expire_logs_days": 86_400}
         async with self.borrow_connection() as db:
@@ -278,15 +266,11 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     ) -> tuple[ChangeDecoder, Sequence[RowPair]]:
         if event.table not in self._decoders or self._decoders[event.table][0] is not definition:
             described = await self._describe_values(key, definition)
-            decoder = ChangeDecoder(event.table, definition, described, self.build_schema(described))
+            decoder = ChangeDecoder(event.table, definition, described, described.schema)
             self._decoders[event.table] = definition, decoder
         decoder = self._decoders[event.table][1]
         rows = decoder.rows.decode_rows(event)
-        if (
-            not self.context.legacy
-            and (name := self._catalog.followed.get(key))
-            and (wide := decoder.find_outliers(rows))
-        ):
+        if (name := self._catalog.followed.get(key)) and (wide := decoder.find_outliers(rows)):
             self._set_wide_columns(name, [*self._catalog.notes.wide.get(name, ()), *wide])
             if self._mirrors or self._position.tables.get(name, TableState()).load:
                 raise TableMismatch(f"its column {wide[0]} needs a wider type")
@@ -303,8 +287,6 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         assert definition.described is not None
         name = self._catalog.followed.get(key, key[1])
         described, wide = replace(definition.described, name=name), self._catalog.notes.wide.get(name, ())
-        if self.context.legacy:
-            return described
         fields = tuple(at.fallback[1] for at in described.columns.values() if at.fallback and at.name in wide)
         async with self.borrow_connection() as db:
             return described.read_exactly(db, Schema(fields), self.context.count_changed_values, typed=False)
@@ -404,7 +386,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def read_schema(self, table: str) -> Schema:
         await super().read_schema(table)  # it checks the names of the columns
         key = self._catalog.fold_name((self._database, table))
-        return self.build_schema(await self._describe_values(key, self._catalog.definitions[key]))
+        return (await self._describe_values(key, self._catalog.definitions[key])).schema
 
     async def begin_snapshot(self, db: Mysql, table: str) -> None:
         """MySQL does not tell the position of a snapshot. It lies between the ends of the log before and after."""

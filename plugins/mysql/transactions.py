@@ -119,7 +119,7 @@ class TransactionReader:
         yield Commit(entered)
 
     def _get_transaction(self) -> _Transaction:
-        """MySQL 5.6 has no event before BEGIN, and version 1.0.0 of this source has stored positions after it."""
+        """MySQL 5.6 has no event before BEGIN."""
         self._open = self._open or _Transaction(self.position)
         return self._open
 

@@ -203,7 +203,7 @@ def build_decoder(context: PluginContext) -> Callable[[bytes], str]:
         context.count_changed_values("any field", 'bytes were stored as text that begins with "base64:"', 1)
         return (BASE64_PREFIX + base64.b64encode(value)).decode()
 
-    return decode_value if context.legacy else decode_bytes
+    return decode_bytes
 
 
 def encode_fields(record: Record) -> dict[str, str | bytes]:

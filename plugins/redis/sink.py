@@ -112,7 +112,7 @@ class RedisSink(Sink[RedisSinkOptions]):
         options = self.options
         writes = [*map(self._encode_record if options.list is None else to_json, batch.records)]
         if (key := options.stream if options.list is None else options.list) is not None:
-            key = key if self.context.legacy else key.replace("{stream}", batch.stream)
+            key = key.replace("{stream}", batch.stream)
             writes = [(key, write[1] if options.list is None else write) for write in writes]
         if self.context.site and any(str(write[0]).startswith("_collect:") for write in writes):
             raise Permanent("keys that begin with _collect: are reserved; rename the stream", code="options")

@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
-from collect_node.plugin.options import Idle, about, formerly
+from collect_node.plugin.options import Idle, about
 from plugins.messages import to_idle_seconds
 from plugins.redis.connection import (
     CancellationWatch,
@@ -33,9 +33,7 @@ class RedisStreamOptions(RedisOptions, kw_only=True):
     """What to read."""
 
     key: Annotated[str, about("The key of the stream.", "orders", min_length=1)]
-    initial_snapshot: Annotated[
-        bool, about("Whether the first run begins with the existing entries.", False), formerly("existing")
-    ] = True
+    initial_snapshot: Annotated[bool, about("Whether the first run begins with the existing entries.", False)] = True
     idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 

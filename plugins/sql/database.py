@@ -337,7 +337,7 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:
-        """Return a column whose `to_json` gives the values of its `value_type`, not those of version 1.0.0.
+        """Return a column whose `to_json` gives the values of its `value_type`.
 
         `typed`: its values may have their Python form.
         """

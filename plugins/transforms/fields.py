@@ -43,7 +43,6 @@ from collect_node.plugin.ordering import get_field
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
-from plugins.files.reading.casts import TypeName
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.nesting import (
     flatten_record,
@@ -94,7 +93,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         dict[str, str], about("The new names of fields, by their old names.", {"dep_time": "departure"})
     ] = {}
     types: Annotated[
-        dict[str, TypeName],
+        dict[str, str],
         about(
             "Cast fields to these types, such as `integer`, `number`, `decimal(10,2)`, `boolean`, `date`, "
             "`timestamp`, `uuid`, `json` or `text`. An empty text becomes null.",
@@ -277,11 +276,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         options = self.options
         metadata = {"{load_time}": context.load_time, "{run}": context.run}
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
-        self._conditions = [compile_condition(text, legacy=context.legacy) for text in options.conditions]
+        self._conditions = [compile_condition(text) for text in options.conditions]
         self._changes = {name: self._build_change(name) for name in options.types | options.mask}
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
-        self._hidden_names = set() if context.legacy else {*options.mask, *options.drop}
+        self._hidden_names = {*options.mask, *options.drop}
         """Names that must not miss a nested value."""
         checked = self._hidden_names if options.flatten else named
         self._nested_names = [name for name in sorted(checked) if any(iter_outer_names(name, options.flatten))]
@@ -295,7 +294,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             if word:
                 steps.append(lambda values: [_to_json_or_error(value) for value in values])
             steps.append(build_masker(options.mask[name], options.mask_key))
-        elif word == "number" and not self.context.legacy:
+        elif word == "number":
             steps.append(convert_to_floats)
         return lambda values: functools.reduce(lambda result, step: step(result), steps, values)
 
@@ -341,7 +340,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         """Raise Permanent if `where` compares a number or a date with something else, which no record would match."""
         for condition in self._conditions:
             field = batch.schema.index_fields().get(condition.field)
-            if field and not (self.context.legacy or condition.suits_type(field.type.kind, is_inferred=field.inferred)):
+            if field and not condition.suits_type(field.type.kind, is_inferred=field.inferred):
                 raise Permanent(
                     f"where cannot compare {field.name}, which has the type {field.type.kind}, with "
                     f"{condition.value!r}; write a number as 12.5, and a date as 2024-01-31 or 2024-01-31T10:00:00Z",
@@ -362,11 +361,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         if fault or not names or any(outer in present for name in missing for outer in iter_outer_names(name, "")):
             return None
         for condition in self._conditions:
-            table = columns.filter_table(table, condition, self._get_compared_field(declared, condition.field))
+            table = columns.filter_table(table, condition, declared.get(condition.field))
         output = {new: table[old] for old, new in names}
         for old, new in names:
             if old in self._changes:
-                field, target, cast = self._get_source_field(declared, old), self._get_new_type(old), None
+                field, target, cast = declared.get(old), self._get_new_type(old), None
                 if old not in options.mask and old not in options.formats:
                     cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
                 change = self._changes[old]
@@ -393,7 +392,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         for old, change in self._changes.items():
             having, new = [number for number, record in inputs.items() if old in record], options.rename.get(old, old)
-            values = list_json_forms([inputs[number][old] for number in having], self._get_source_field(declared, old))
+            values = list_json_forms([inputs[number][old] for number in having], declared.get(old))
             for number, value in zip(having, change(values), strict=True):
                 if isinstance(value, ValueError):
                     errors.setdefault(number, f"{old}: {value}")
@@ -408,7 +407,7 @@ class FieldsTransform(Transform[FieldsOptions]):
     def _flatten_records(self, batch: Batch, flat: Schema, errors: dict[int, str], separator: str) -> dict[int, Record]:
         kept = flat.index_fields()
         flattened = {}
-        declared = {} if self.context.legacy else {field.name: field.type for field in batch.schema.fields}
+        declared = {field.name: field.type for field in batch.schema.fields}
         has_structs = any(kind.kind == "struct" for kind in declared.values())
         for number, record in enumerate(batch.records):
             try:
@@ -423,9 +422,9 @@ class FieldsTransform(Transform[FieldsOptions]):
         self, records: dict[int, Record], condition: Condition, declared: Mapping[str, Field], errors: dict[int, str]
     ) -> dict[int, Record]:
         name, outer = condition.field, condition.field.partition(".")[0]
-        values = list_json_forms(_list_values(records.values(), name), self._get_compared_field(declared, name))
+        values = list_json_forms(_list_values(records.values(), name), declared.get(name))
         if outer != name:
-            objects = list_json_forms(_list_values(records.values(), outer), self._get_source_field(declared, outer))
+            objects = list_json_forms(_list_values(records.values(), outer), declared.get(outer))
             nested = [inner if isinstance(inner, ValueError) else get_field({outer: inner}, name) for inner in objects]
             choices = zip(records.values(), values, nested, strict=True)
             values = [value if name in record else inner for record, value, inner in choices]
@@ -436,15 +435,6 @@ class FieldsTransform(Transform[FieldsOptions]):
             elif condition.test(value):
                 kept[number] = record
         return kept
-
-    def _get_source_field(self, declared: Mapping[str, Field], name: str) -> Field | None:
-        """Return the field for `list_json_forms`. The sources of a legacy task give the right form already."""
-        return None if self.context.legacy else declared.get(name)
-
-    def _get_compared_field(self, declared: Mapping[str, Field], name: str) -> Field | None:
-        """Return the field for a condition. Booleans stay booleans, so that both `= true` and `= 1` work."""
-        field = self._get_source_field(declared, name)
-        return None if field and field.type.kind == "boolean" else field
 
     def _reshape_record(self, number: int, record: Record, errors: dict[int, str]) -> Record:
         """Return the record with its new fields, and still with the old values."""
@@ -495,8 +485,6 @@ class FieldsTransform(Transform[FieldsOptions]):
         if name not in self._changes:
             return field
         target = self._get_new_type(name)
-        if self.context.legacy and target.kind not in ("date", "timestamp"):
-            return Field(name, NULL, inferred=True)  # 1.0.0 left these types to the sinks
         makes_nulls = field.type.kind == "json"  # it may hold JSON's null
         if word := options.types.get(name):
             may_be_empty = field.type.kind in ("text", "binary") and parse_type(word).kind != "text"

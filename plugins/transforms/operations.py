@@ -70,11 +70,11 @@ class Condition(NamedTuple):
         return key[0] == (ordering.INSTANT if LAYOUT_WORDS[kind] in ("date", "timestamp") else ordering.NUMBER)
 
 
-def compile_condition(text: str, *, legacy: bool = False) -> Condition:
+def compile_condition(text: str) -> Condition:
     """Return the test that a condition describes. Raises ValueError.
 
     `= ""` is true if the field is null, empty or missing. `<`, `<=`, `>` and `>=` are true only if both values are of
-    the same kind. Compared with a number, a boolean is 0 or 1, unless the task is `legacy`.
+    the same kind. Compared with a number, a boolean is 0 or 1.
     """
     match = _OPERATOR.search(text)
     field, value = (text[: match.start()].strip(), text[match.end() :].strip()) if match else ("", "")
@@ -83,7 +83,7 @@ def compile_condition(text: str, *, legacy: bool = False) -> Condition:
     symbol = match[0]
     value, word = _parse_operand(symbol, value)
     expected = _to_sort_key(value)
-    is_number = not legacy and expected is not None and expected[0] == ordering.NUMBER
+    is_number = expected is not None and expected[0] == ordering.NUMBER
 
     def read_key(given: Any) -> ordering.SortKey | None:
         return _to_sort_key(int(given) if is_number and isinstance(given, bool) else given)

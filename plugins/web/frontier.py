@@ -69,9 +69,8 @@ class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     listed: str = ""
 
 
-FrontierEntry = tuple[str, int | CrawlResult | dict[str, ItemState] | None]
-"""A URL to visit and its depth, a URL and its result, or "" and the state of an item by its key. Version 1.0.0
-wrote None for a URL that has a record."""
+FrontierEntry = tuple[str, int | CrawlResult | dict[str, ItemState]]
+"""A URL to visit and its depth, a URL and its result, or "" and the state of an item by its key."""
 
 
 class Frontier:
@@ -135,7 +134,7 @@ class Frontier:
             elif isinstance(entry, dict):
                 self.items |= entry
             else:
-                self.results[url] = entry or CrawlResult("page")
+                self.results[url] = entry
         self.known = {url for url, _ in self.waiting}
         for _ in range(self.visited):
             self.waiting.popleft()

@@ -1,8 +1,8 @@
 """Stores what a crawl has found, and loads it for the next one.
 
 Each plan puts its own name into `source_state`, and each finished shard stores its last position under that name in the
-durable cache. The node passes on only the state of published runs. There is none after the task has changed, or after a
-crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
+durable cache. The node passes on only the state of published runs. There is none after the task has changed. The
+positions then come from `replaced_positions`, and less can be compared.
 
 An incremental crawl that fails may have changed a sink that upserts. So it logs the keys of its records before it sends
 them, and the next crawl treats these items as changed, even if the site has reverted them.

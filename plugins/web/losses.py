@@ -13,7 +13,6 @@ import msgspec
 
 from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult
-from plugins.web.urls import is_login_url
 
 CrawlResults = Mapping[str, CrawlResult]
 """URL -> what a crawl found there."""
@@ -78,16 +77,15 @@ def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
 
 
 def compare_crawls_after_edit(before: CrawlResults, current: CrawlResults, seeds: Iterable[str]) -> CrawlLosses:
-    """Compare with a crawl that may have had other options, or that version 1.0.0 has made.
+    """Compare with a crawl that may have had other options.
 
     The fields may be different ones, so only titles are compared. The new options may reach fewer pages on purpose, so
-    a much smaller result is suspicious only if a start page has changed too. Version 1.0.0 stored no titles.
+    a much smaller result is suspicious only if a start page has changed too.
     """
     before, current = _reduce_details_to_titles(before), _reduce_details_to_titles(current)
     losses = compare_crawls(before, current)
-    if all(result.detail for result in before.values() if result.kind in RECORDED_KINDS):
-        starts = ((_resolve_url(before, url), _resolve_url(current, url)) for url in seeds)
-        losses.halved &= any(old is not None and old != new for old, new in starts)
+    starts = ((_resolve_url(before, url), _resolve_url(current, url)) for url in seeds)
+    losses.halved &= any(old is not None and old != new for old, new in starts)
     return losses
 
 
@@ -107,7 +105,7 @@ def _explain_lost_page(before: CrawlResults, current: CrawlResults, url: str) ->
         return new.detail
     if new is not None and (new.kind == "gone" or new.detail == old.detail):
         return ""
-    if new is not None and new.kind == "login" and old.kind != "login" and old.detail:
+    if new is not None and new.kind == "login" and old.kind != "login":
         return "it now asks for a password"
     if current[url].kind == "redirect" and before[url].kind in RECORDED_KINDS:
         return f"it now redirects temporarily to {current[url].detail.partition('?')[0]}"
@@ -125,14 +123,9 @@ def _find_replaced_pages(before: CrawlResults, current: CrawlResults) -> dict[st
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"
         for urls in changed.values()
-        if len({before[url].detail or _guess_content_digest(url, current[url]) for url in urls}) > 1
+        if len({before[url].detail for url in urls}) > 1
         for url in urls
     }
-
-
-def _guess_content_digest(url: str, results: CrawlResult) -> str:
-    """Stand in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
-    return url if results.kind == "login" and not is_login_url(url) else ""
 
 
 def _find_broken_sitemaps(before: CrawlResults, current: CrawlResults) -> dict[str, str]:

@@ -1,6 +1,5 @@
 """A beginner's mistake in a plugin or with the client is harmless, or the error names the remedy."""
 
-import importlib.metadata
 from collections.abc import AsyncGenerator, Iterator
 from typing import Any
 from unittest.mock import AsyncMock
@@ -12,11 +11,9 @@ from collect_node import AsyncClient
 from collect_node.plugin import AppendSink, Batch, Permanent, Record, RecordSource, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.testing import check_source
-from node.cli.connections.plugins import _build_plugin_row
 from node.execution.jobs.job import classify_error
 from node.execution.pipeline.transforms import check_batch_type
 from plugins.bench import BenchSource
-from plugins.registry import Registry
 
 
 def plain_generator(*_: object) -> Iterator[Record]:
@@ -97,13 +94,6 @@ def test_a_missing_attribute_comes_with_a_remedy(owner: object, name: str, remed
     with pytest.raises(AttributeError) as caught:
         getattr(owner, name)
     assert remedy in classify_error(caught.value, "source mine", ()).message
-
-
-def test_the_list_of_plugins_explains_an_old_entry_point_group() -> None:
-    point = importlib.metadata.EntryPoint("old", "plugins.bench:BenchSource", "collect_node.collectors")
-    (info,) = Registry.from_entry_points([point]).describe_all()
-    row = _build_plugin_row({"kind": info.kind, "name": info.name, "version": info.version, "error": info.error})
-    assert "collect_node.sources" in row["options"]
 
 
 async def test_the_client_does_not_split_a_string_into_values(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -122,7 +122,7 @@ async def test_an_expression_never_sees_a_secret_that_the_server_repeats(
 ) -> None:
     _, (record,) = await lab.run({
         "plugin": "http", "url": f"{lab.url}/echo", "params": {"key": SECRET_REFERENCE, **params},
-        "answers": [{"status": params["status"], "means": "records"}],
+        "response_actions": [{"status": params["status"], "action": "accept"}],
         "records": "{reversed: reverse(join('|', values(@)))}",
     })  # fmt: skip
     texts = record["reversed"][::-1].split("|")
@@ -140,7 +140,12 @@ async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: 
 
 
 async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: AttackHarness) -> None:
-    auth = {"type": "login", "url": f"{lab.url}/echo", "headers": {"X-Key": SECRET_REFERENCE}, "take": "reverse(url)"}
+    auth = {
+        "type": "login",
+        "url": f"{lab.url}/echo",
+        "headers": {"X-Key": SECRET_REFERENCE},
+        "token_path": "reverse(url)",
+    }
     source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": "{token}"}, "auth": auth}
     _, (record,) = await lab.run(source)
     assert record["plain"] == "***"

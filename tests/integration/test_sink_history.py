@@ -405,13 +405,13 @@ async def test_a_moved_task_keeps_its_sink(copy: CopyTask, meshes: list[RunningN
 
 
 def _remove_identity(destination: Destination) -> None:
-    """Leave what version 1.0.0 has written."""
+    """Leave the state without the identity of the task."""
     if isinstance(destination, FolderDestination):
         owner: Path = destination.path / ".collect-owner"
-        owner.write_text(json.dumps({"version": 1, "task": json.loads(owner.read_text())["task"]}))
+        owner.write_text(json.dumps(json.loads(owner.read_text()) | {"identity": ""}))
     else:
         state = destination.take_backup()
-        destination.restore({name: state[name] for name in state.keys() - {"_collect_identities", "_collect_counts"}})
+        destination.restore({name: state[name] for name in state.keys() - {"_collect_identities"}})
 
 
 @for_sinks("folder", "sqlite")

@@ -101,7 +101,7 @@ async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
         "mode": "incremental",
         "incremental": {"field": "id"},
         "source": {"plugin": "jsonl", "path": "rows.jsonl"},
-        "sink": {**sink, "gone": "mark"},
+        "sink": {**sink, "on_delete": "soft_delete"},
     }
     new = {**old, "sink": {**sink, "on_delete": "soft_delete"}}
     async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:

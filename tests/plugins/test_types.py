@@ -123,12 +123,11 @@ def test_no_value_is_rounded_or_cut(value: Any, kind: str) -> None:
 class Destination:
     """A `SchemaEvolution`, and what it has told the user."""
 
-    def __init__(self, stored: Schema, *, legacy: bool = False, **options: Any) -> None:
+    def __init__(self, stored: Schema, **options: Any) -> None:
         self.changes: list[str] = []
         self.changed_values: list[tuple[str, str, int]] = []
         context = msgspec.structs.replace(
             make_context(None),
-            legacy=legacy,
             report_schema_change=self.changes.append,
             count_changed_values=lambda *count: self.changed_values.append(count),
         )
@@ -185,11 +184,6 @@ def test_a_column_of_the_user_keeps_its_type(options: dict[str, Any]) -> None:
     with pytest.raises(RecordsRefused, match="a: 300 does not fit into int8: it is out of range"):
         table.write(300, declared="integer")
     assert (table.type, table.changes) == ("int8", [])
-
-
-def test_a_legacy_task_keeps_its_columns() -> None:
-    assert Destination(build_schema(a="number"), legacy=True).write(0.1, declared="decimal(12,2)") == [0.1]
-    assert Destination(build_schema(a="text"), legacy=True).write("/w==", declared="binary") == ["/w=="]
 
 
 def test_special_values_are_counted_or_refused() -> None:

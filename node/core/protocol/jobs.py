@@ -102,7 +102,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     filtered out, and whether an earlier run has published records.
     `fingerprints`: only for a job that publishes: the node is private, and its command asks before it replaces edits.
     `past`: only for a job that plans or publishes.
-    `legacy`: see `PluginContext`.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
     `as_caller`: only for steps: the node is private, so they have the rights and the environment of its user.
@@ -147,7 +146,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     past: TaskPast | None = None
     positions: tuple[int, ...] = ()
     replaced: dict[str, Any] | None = None
-    legacy: bool = False
     schema: Any = None
     stream: StreamPlan | None = None
     stream_states: dict[str, StreamState] = {}

@@ -161,11 +161,11 @@ class NameBinder:
         self._first_loads: dict[str, str] = {}
         self._alerts: list[str] = []
         self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
-        self.hides = not job.legacy and any(names.hides for names in self.transforms)
-        self.needs_sample = not job.legacy and any(names.uses for names in self.transforms)
+        self.hides = any(names.hides for names in self.transforms)
+        self.needs_sample = any(names.uses for names in self.transforms)
         has_keys = any(rule.key for rule in spec.streams.values())
         has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
-        self.is_needed = not job.legacy and bool(self.transforms or has_keys or has_sink_names)
+        self.is_needed = bool(self.transforms or has_keys or has_sink_names)
         self.has_several_streams = self.is_needed and streams.has_several_streams(spec, self._source)
 
     def describe_stream(self, stream: str) -> StreamNames:
@@ -334,7 +334,7 @@ class NameBinder:
         if self._earlier.columns.get(stream):
             return False
         if not self._source.captures_changes:
-            is_endless = self.spec.source.get("idle_timeout", self.spec.source.get("idle")) == "never"
+            is_endless = self.spec.source.get("idle_timeout") == "never"
             return not (is_endless and self.found.columns.get(stream))
         load = batch.change.load if batch.change else ""
         is_first_load = self._first_loads.setdefault(stream, load) == load and bool(load or _is_loaded(batch))

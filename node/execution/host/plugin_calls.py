@@ -165,7 +165,6 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     state: str
     last_run: str | None = None
     copied_at: str | None = None
-    legacy: bool = False
     generation: int = 0
     streams: dict[str, StreamState] = {}
     known: Fields = {}

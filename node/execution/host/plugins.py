@@ -180,7 +180,7 @@ class JobPlugins:
         self._first_secrets: dict[str, str] = {}
         self.spec = self._task_spec = decode_job_spec(job.spec)
         self._binder: NameBinder | None = None
-        if job.stream is not None or (b"{stream}" in job.spec and not job.legacy):
+        if job.stream is not None or b"{stream}" in job.spec:
             self.spec = narrow_spec(self.spec, job.stream, host.registry)
         self.registry, self.process_host = host.registry, host
         self._host = host.isolate_for(job) if self.spec.isolated else host
@@ -189,7 +189,7 @@ class JobPlugins:
         self.captures_changes = (
             job.mode == "incremental" and not job.letters and host.registry.get_source(self.source).captures_changes
         )
-        if self.captures_changes and not job.legacy:
+        if self.captures_changes:
             self.spec = choose_change_modes(self.spec, host.registry)
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
@@ -279,7 +279,7 @@ class JobPlugins:
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
             await self._refuse_own_tables(table)
-        if plugin_class.routes_changes and not self.job.legacy and self.follows_log:
+        if plugin_class.routes_changes and self.follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
             sink = await plugin_class.create_change_sink(
                 lambda name: self._initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
@@ -297,8 +297,8 @@ class JobPlugins:
             await sink.shutdown()
 
     async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
-        """A connection may have changed since the task was checked. Version 1.0.0 allowed such tasks."""
-        if self.job.key.kind not in ("plan", "solo", "shard") or self.job.legacy:
+        """A connection may have changed since the task was checked."""
+        if self.job.key.kind not in ("plan", "solo", "shard"):
             return
         source = {"table": self.stream_name} | self.spec.source
         if writes_into_source(source, sink, lambda at: used.info if (used := self.read_connection(at)) else None):
@@ -466,10 +466,8 @@ class JobPlugins:
     def accepts_columns(self) -> bool:
         """Whether all transforms and sinks take columns and typed values."""
         registry = self._host.registry
-        return (
-            not self.job.legacy
-            and all(registry.get_sink(str(table["plugin"])).typed for table in self.spec.sink)
-            and all(registry.get_transform(str(table["plugin"])).typed for table in list_all_transforms(self.spec))
+        return all(registry.get_sink(str(table["plugin"])).typed for table in self.spec.sink) and all(
+            registry.get_transform(str(table["plugin"])).typed for table in list_all_transforms(self.spec)
         )
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
@@ -722,7 +720,6 @@ class JobPlugins:
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant, table.get("connection", "")),
             programs=host.programs,
             shared=host.shared,
-            legacy=self.job.legacy,
             site=self.job.site,
             count_changed_values=self.count_changed_values,
             report_schema_change=self.report_schema_change,

@@ -158,7 +158,7 @@ class StreamRows:
     async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:
         context = self.plugins.build_collect_context(type(self.source), None)
         request = replace(context.request, mode="full", hints={"shards": 1})
-        if self.source.columnar and not (context.accepts_columns or self._transforms.needed or self.plugins.job.legacy):
+        if self.source.columnar and not (context.accepts_columns or self._transforms.needed):
             context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
             context = context if self.plugins.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)

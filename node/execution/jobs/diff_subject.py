@@ -54,7 +54,7 @@ class Subject:
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         job = replace(
             job, mode=self.companion.derive_plugins(job).spec.mode, plan=None,
-            legacy=task.legacy, generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
+            generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip
         if stream is not None and (state := task.streams.get(stream)) is not None:

@@ -206,7 +206,7 @@ class JobRun:
 
     async def _adopt_source_key(self) -> None:
         """Give the sinks the key of a source whose runs have no plan, if they need one."""
-        if self.job.legacy or not needs_source_key(self.plugins.spec, self.plugins.registry):
+        if not needs_source_key(self.plugins.spec, self.plugins.registry):
             return
         self._step = f"source {self.plugins.source}"
         source_class, context = self.plugins.prepare_source()

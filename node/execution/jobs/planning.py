@@ -295,7 +295,7 @@ def order_by_references(
 
 def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:
     """Check whether the run has a plan, a cursor and a destination for each stream."""
-    combined = plugins.job.legacy or plugins.spec.combine_streams or plugins.spec.mode == "range"
+    combined = plugins.spec.combine_streams or plugins.spec.mode == "range"
     return not combined and source.has_streams(source.options)
 
 
@@ -314,9 +314,7 @@ def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
 async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
     """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
     job, spec = plugins.job, plugins.spec
-    if job.legacy:
-        _check_legacy_spec(plugins)
-    if job.legacy or not streams.needs_source_key(spec, plugins.registry):
+    if not streams.needs_source_key(spec, plugins.registry):
         return plugins
     stream = streams.choose_stream_settings(
         spec, "", await source.describe_stream(""), plugins.registry, has_cursor=True
@@ -331,18 +329,6 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
         if not since.inclusive:  # the steward does not know the key
             since = Since(since.field, *compute_lower_bound(narrowed.spec, since.value))
     return plugins.derive_plugins(replace(narrowed.job, since=since))
-
-
-def _check_legacy_spec(plugins: JobPlugins) -> None:
-    """Raise Permanent if a task that keeps the output of version 1.0.0 was given settings that would change it."""
-    spec = plugins.spec
-    lag = spec.incremental is not None and spec.incremental.lag
-    if spec.streams or any((lag or table.get("mode") == "upsert") and not table.get("key") for table in spec.sink):
-        raise Permanent(
-            "the task keeps the single key and cursor of version 1.0.0, so it can use neither [streams] nor the keys "
-            f"of the source; once all nodes are upgraded, run `{plugins.format_run_command('--full-refresh')}`",
-            code="options",
-        )
 
 
 async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: str) -> StreamPlan:

@@ -43,7 +43,7 @@ def build_probe_job(
 ) -> Job:
     spec = TaskSpec(source=build_probe_table(info, schema), sink=[], tenant=info.tenant, isolated=isolated)
     key = JobKey("try", run, "try", LIST if streams else TEST)
-    return Job(key=key, tenant=info.tenant, spec=msgspec.json.encode(spec), token=(0, "", 0), legacy=False)
+    return Job(key=key, tenant=info.tenant, spec=msgspec.json.encode(spec), token=(0, "", 0))
 
 
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:

@@ -39,8 +39,6 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
 
 
 def _explain_foreign_copy(plugins: JobPlugins, task: ComparedTask, identity: TaskIdentity | None) -> str:
-    if identity is None and task.legacy:
-        return ""
     if identity is None or not (identity.created_ms in task.created_ms or identity.request == task.request):
         if task.is_command:
             return "the repair would overwrite data that `collect copy` has not copied from this source"

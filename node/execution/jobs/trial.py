@@ -74,7 +74,7 @@ def build_trial_job(data: bytes, run: str = "try") -> Job:
     wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
     return Job(
         key=JobKey("try", run, "try"), tenant=spec.tenant, spec=data, token=(0, "", 0),
-        mode=spec.mode, range=wanted, since=since, rate=spec.limits.rate, legacy=False,
+        mode=spec.mode, range=wanted, since=since, rate=spec.limits.rate,
     )  # fmt: skip
 
 

@@ -77,7 +77,7 @@ class ChangeTransforms(ShardTransforms):
 
     async def _warn_about_lost_field(self, given: Batch, result: Batch) -> None:
         """Raise one alert for each table whose transforms remove `_change`. They may rename it."""
-        if given.stream in self._checked or self._plugins.job.legacy or not result.records:
+        if given.stream in self._checked or not result.records:
             return
         self._checked.add(given.stream)
         [first] = list_first_records(result.records, 1)

@@ -135,7 +135,7 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     history, identity = sink.history, sink.identity
     superseded = _find_newest_generation(sink) > job.generation
     unknown = _has_unknown_run(job, past, sink)
-    # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
+    # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
     foreign = suspicious if identity is None else not identity.belongs_to_task(past)
     if foreign:
@@ -260,7 +260,7 @@ def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
     table = plugins.spec.sink[index]
     reads_all = plugins.spec.mode == "full"
     if table.get("mode") == "upsert" or (plugins.captures_changes and table.get("mode") != "append"):
-        on_delete = table.get("on_delete", table.get("gone"))  # a stored spec may have the old spelling
+        on_delete = table.get("on_delete")
         return not (on_delete == "delete" and (reads_all or plugins.captures_changes))
     return table.get("mode") == "append" or not reads_all
 

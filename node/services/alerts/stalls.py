@@ -158,8 +158,8 @@ def _build_task_example(group: BulkGroup, index: int, text: str) -> AlertExample
 
 
 def _follows_stream(run: LiveRun) -> bool:
-    """Check whether the task has set `idle`, the option with which queues and change streams wait for new records."""
-    return "idle" in run.effective.spec.source
+    """Check whether the task has set `idle_timeout`, with which queues and change streams wait for new records."""
+    return "idle_timeout" in run.effective.spec.source
 
 
 def _is_shard_caught_up(shard: LiveShard) -> bool:

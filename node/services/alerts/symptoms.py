@@ -64,7 +64,7 @@ def _find_load_failure(task: LiveTask) -> str:
 def _is_streaming(task: LiveTask) -> bool:
     """Check whether a run without an end is reading. It can never succeed, so that must end an earlier failure."""
     source = task.effective.spec.source
-    if task.run is None or source.get("idle_timeout", source.get("idle")) != "never":
+    if task.run is None or source.get("idle_timeout") != "never":
         return False
     return any(shard.reached is not None for shard in task.run.shards.list_begun_shards())
 

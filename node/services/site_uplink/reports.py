@@ -102,7 +102,7 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
         dead_letters=task.dead_letters,
         lag=task.changes.lag_s if task.changes else None,
     )
-    if task.state == "running" and not task.reason and task.spec["source"].get("idle") == "never":
+    if task.state == "running" and not task.reason and task.spec["source"].get("idle_timeout") == "never":
         report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
     elif error is not None:
         report.code, report.error = error.code, redact_error(task, error.code, error.reason)

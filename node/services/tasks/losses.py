@@ -202,7 +202,7 @@ class TaskLosses:
 
 
 def _follows_deletes(sink: PluginTable) -> bool:
-    return sink.get("on_delete", sink.get("gone")) == "delete"  # a stored spec may have the old spelling
+    return sink.get("on_delete") == "delete"
 
 
 def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:

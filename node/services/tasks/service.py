@@ -74,7 +74,7 @@ class TaskService(Service):
             self.lists,
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
-            TaskTexts(host.registry),
+            TaskTexts(),
             TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local),
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),

@@ -11,10 +11,7 @@ from node.api.route import post
 from node.problems import build_refusal
 from node.spec.check import MAX_BYTES
 from node.spec.connections import unbind_table
-from node.spec.plugins import KINDS
 from node.spec.toml import format_task_file
-from plugins.option_renames import to_current_spelling
-from plugins.registry import Registry
 
 
 class TaskText(msgspec.Struct, kw_only=True):
@@ -26,9 +23,6 @@ class TaskText(msgspec.Struct, kw_only=True):
 
 class TaskTexts:
     tag = "tasks"
-
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
 
     @post("/v1/tasks/format", role="viewer", scope="shared", body=dict[str, Any], media=(JSON, TOML), destroys=False)
     async def format_task(self, request: web.Request) -> TaskText:
@@ -43,20 +37,18 @@ class TaskTexts:
         if not isinstance(task, dict):
             raise build_refusal(400, "malformed", "the body must be a table, such as a task")
         try:
-            task = {key: _simplify_part(key, part, self._registry) for key, part in task.items() if part is not None}
+            task = {key: _simplify_part(key, part) for key, part in task.items() if part is not None}
             return TaskText(toml=format_task_file(task), task=task)
         except (ValueError, RecursionError) as error:
             raise build_refusal(400, "malformed", f"the body cannot be written as TOML: {error}") from None
 
 
-def _simplify_part(key: str, value: Any, registry: Registry) -> Any:
+def _simplify_part(key: str, value: Any) -> Any:
     if key == "sink" and isinstance(value, list):
-        sinks = [_simplify_part(key, sink, registry) for sink in value]
+        sinks = [_simplify_part(key, sink) for sink in value]
         return sinks[0] if len(sinks) == 1 else sinks
     if key not in ("source", "sink") or not isinstance(value, dict):
         return value
     table = {option: given for option, given in value.items() if given is not None}
     table = unbind_table(table) if "connection" in table and "connection_url" in table else table
-    if plugin := registry.find_plugin(KINDS[key], str(table.get("plugin"))):
-        table, _ = to_current_spelling(plugin.Options, table)
     return {option: table[option] for option in ("plugin", "connection") if option in table} | table

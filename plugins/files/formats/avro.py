@@ -250,7 +250,7 @@ class AvroReader(SequenceReader):
                 tuple((Schema(tuple(file.fields)).index_fields() | self.schema.index_fields()).values())
             )
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+    def prepare_output(self, context: CollectContext) -> None:
         """Keep the schema of this file, whatever the other files have."""
 
     def _read_items(self, start: int) -> Items:

@@ -83,7 +83,7 @@ class CsvSource(FileSource[CsvOptions]):
         values, options = super()._parse_partition_values(input_file, flags), self.options
         for name in values.keys() & options.types.keys():
             value_layout = compile_layout(options.formats[name]) if name in options.formats else STANDARD
-            cast = build_declared_cast(options.types[name], value_layout, legacy=self.context.legacy)
+            cast = build_declared_cast(options.types[name], value_layout)
             (values[name],), fits = cast.convert_column([values[name]])
             if not fits:
                 raise Permanent(
@@ -176,7 +176,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
 
     def _choose_columns(self, batch: Batch) -> list[str]:
         earlier = [] if self._context.replaces else self._read_published_columns()
-        known = [] if self.context.legacy else [*earlier, *(field.name for field in batch.schema.fields)]
+        known = [*earlier, *(field.name for field in batch.schema.fields)]
         return list(dict.fromkeys(itertools.chain(known, *batch.records)))
 
     def _encode_records(self, records: Sequence[Record]) -> bytes:

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
 from collect_node.plugin import Permanent, ordering
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
-from plugins.files.reading.casts import TypeName, check_type_names, get_domain
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from plugins.files.reading.casts import check_type_names, get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text_encoding
@@ -55,7 +55,7 @@ class CsvOptions(FileOptions, kw_only=True):
         ),
     ] = []
     types: Annotated[
-        dict[str, TypeName],
+        dict[str, str],
         about(
             "The types of columns, such as `text`, `integer`, `decimal(12,2)`, `date` or `json`. They override the "
             "inferred types. In a column with a type, an empty field is null.",
@@ -73,9 +73,7 @@ class CsvOptions(FileOptions, kw_only=True):
         bool, about('Whether a text in quotes may mean null. If not, `""` is an empty text.', False)
     ] = True
     trim: Annotated[bool, about("Remove spaces around the values.", True)] = False
-    null_padding: Annotated[
-        bool, about("Fields that are missing at the end of a record are null.", True), formerly("fill")
-    ] = False
+    null_padding: Annotated[bool, about("Fields that are missing at the end of a record are null.", True)] = False
     comment: Annotated[str, about("Lines that begin with this text are skipped.", "#")] = ""
     skip_lines: Annotated[int, about("Lines above the header, such as a title.", 3, ge=0)] = 0
     skip_below_header: Annotated[int, about("Lines below the header, such as units.", 1, ge=0, le=100)] = 0

@@ -78,7 +78,7 @@ class CsvReader(BlockReader):
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
         self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
-        self._set_types(Schema(), legacy=False)
+        self._set_types(Schema())
         if make_filter is not None and self.columns:
             self.selection = make_filter(lambda field: self._get_column_values(field, sample))
         self._index = 0 if self.selection is None else self.columns.index(self.selection.field)
@@ -87,15 +87,15 @@ class CsvReader(BlockReader):
         else:
             self._skip_to_record(segment.start or 0)
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
-        super().prepare_output(context, legacy=legacy)
-        self._set_types(context.request.schema, legacy=legacy)
+    def prepare_output(self, context: CollectContext) -> None:
+        super().prepare_output(context)
+        self._set_types(context.request.schema)
 
-    def _set_types(self, planned: Schema, *, legacy: bool) -> None:
+    def _set_types(self, planned: Schema) -> None:
         """Set the casts and the schema. A column that the plan has not sampled is text."""
         options, hints = self.options, {field.name: field.type for field in planned.fields}
         self._casts = [
-            (self.columns.index(name), build_declared_cast(options.types[name], layout, legacy=legacy))
+            (self.columns.index(name), build_declared_cast(options.types[name], layout))
             for name, layout in self._layouts.items()
         ]
         declared = declare_fields(options.types)
@@ -103,7 +103,7 @@ class CsvReader(BlockReader):
             declared.get(name) or Field(name, hints.get(name, types.TEXT), inferred=True, null_texts=options.null_texts)
             for name in self.columns
         )
-        self.schema = Schema() if legacy else Schema(tuple(fields))
+        self.schema = Schema(tuple(fields))
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         before = self._text.get_offset()

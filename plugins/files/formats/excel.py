@@ -165,10 +165,10 @@ class ExcelReader(SequenceReader):
         own = {name: Field(name, kind, inferred=True) for name, kind in self._types.items()}
         self.schema = Schema(tuple((own | self.schema.index_fields()).values()))
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+    def prepare_output(self, context: CollectContext) -> None:
         """Widen the types to those of the other workbooks."""
         planned = context.request.schema.index_fields()
-        super().prepare_output(context, legacy=legacy)
+        super().prepare_output(context)
         fields = self.schema.index_fields()
         for name in (name for name in planned if name in self._types and fields[name].inferred):
             self._types[name] = merge_types(self._types[name], planned[name].type)

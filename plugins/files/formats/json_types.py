@@ -6,7 +6,6 @@ from typing import Annotated, Any
 from collect_node.plugin import CollectContext, Record, Rejected, Schema, about, ordering
 from plugins.files.reading.casts import (
     Cast,
-    TypeName,
     build_declared_cast,
     check_type_names,
     declare_fields,
@@ -19,7 +18,7 @@ from plugins.selection import choose_layout
 
 class TypedJsonOptions(FileOptions, kw_only=True):
     types: Annotated[
-        dict[str, TypeName],
+        dict[str, str],
         about(
             "The types of fields, such as `decimal(12,2)`, `date` or `timestamp`. They override the inferred types.",
             {"price": "decimal(12,2)", "sold": "date"},
@@ -40,8 +39,8 @@ class TypedJsonReader(SegmentReader):
     options: Any
     _casts: dict[str, Cast]
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
-        super().prepare_output(context, legacy=legacy)
+    def prepare_output(self, context: CollectContext) -> None:
+        super().prepare_output(context)
         self.schema = Schema(tuple((context.request.schema.index_fields() | self.schema.index_fields()).values()))
 
     def _set_types(self, sample: Callable[[str], list[Any]]) -> None:

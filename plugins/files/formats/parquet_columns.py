@@ -7,15 +7,13 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 """
 
 import contextlib
-import itertools
 from collections.abc import Collection, Iterable, Sequence
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Field, Permanent, Schema, Type, types
-from collect_node.plugin.values import convert_value, infer_type
+from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin.values import convert_value
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
 """It can grow to the 20 decimal places of a quotient in PostgreSQL within `COMMON_DIGITS`."""
@@ -24,16 +22,6 @@ COMMON_DIGITS = 38
 MAX_DIGITS = 76
 """The highest precision that Arrow can write."""
 _LARGE = "int64 large"
-_SPELLINGS = {
-    "string": types.TEXT,
-    "double": types.FLOAT64,
-    "bool": types.BOOLEAN,
-    "date32": Type("date"),
-    "timestamp[us]": Type("datetime"),
-    **{f"decimal {scale}": Type("decimal", COMMON_DIGITS, scale) for scale in range(19)},
-}
-"""The words of 1.0.0 for its types. They are still written, because its nodes may continue a shard."""
-_WORDS = {kind: word for word, kind in _SPELLINGS.items()}
 
 
 class StoredColumns(NamedTuple):
@@ -47,7 +35,7 @@ def parse_columns(columns: Sequence[str]) -> StoredColumns:
     """Parse the columns of a commit record. Each is a type and a name, with a tab in between."""
     words = {name: word for word, _, name in (column.partition("\t") for column in columns)}
     fields = (
-        Field(name, _SPELLINGS.get(word) or types.parse_type("int64" if word == _LARGE else word), inferred=True)
+        Field(name, types.parse_type("int64" if word == _LARGE else word), inferred=True)
         for name, word in words.items()
     )
     return StoredColumns(Schema(tuple(fields)), frozenset(name for name, word in words.items() if word == _LARGE))
@@ -56,8 +44,7 @@ def parse_columns(columns: Sequence[str]) -> StoredColumns:
 def format_columns(fields: Iterable[Field], large: Collection[str]) -> list[str]:
     """Spell columns for a commit record."""
     return [
-        f"{_LARGE if field.name in large and field.type == types.INT64 else _WORDS.get(field.type, field.type)}"
-        f"\t{field.name}"
+        f"{_LARGE if field.name in large and field.type == types.INT64 else field.type}\t{field.name}"
         for field in fields
     ]
 
@@ -74,46 +61,6 @@ def choose_type(source: Type) -> Type:
     return replace(
         source, unit="ms" if source.unit == "s" and source.kind != "duration" else source.unit, children=children
     )
-
-
-def choose_legacy_type(field: Field) -> Type:
-    """Return the type that 1.0.0 chose for a field."""
-    kind = field.type.kind
-    if kind in types.INTEGER_RANGES:
-        return types.INT64
-    if kind == "decimal" and field.inferred:
-        return Type(kind, COMMON_DIGITS, field.type.scale and min(max(field.type.scale, 9), 18))
-    if kind in ("decimal", *types.FLOAT_KINDS):
-        return types.FLOAT64
-    return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
-
-
-def declare_legacy_fields(batch: Batch, columns: Schema) -> Schema:
-    """Return the fields of the records. One that is not in `columns` gets its type from its values, as in 1.0.0."""
-    known, declared = columns.index_fields(), batch.schema.index_fields()
-
-    def declare_field(name: str) -> Field:
-        values = [value for record in batch.records if (value := record.get(name)) is not None]
-        return Field(name, _infer_legacy_type(values, declared.get(name, Field(name, types.TEXT))), inferred=True)
-
-    names = dict.fromkeys(itertools.chain.from_iterable(batch.records))
-    return Schema(tuple(known.get(name) or declare_field(name) for name in names))
-
-
-def _infer_legacy_type(values: list[Any], declared: Field) -> Type:
-    named = choose_legacy_type(declared)
-    if declared.type.kind == "decimal":
-        values = [value for value in values if value not in ("nan", "inf", "-inf")]  # 1.0.0 read them as null
-    classes = set(map(type, values))
-    if not classes:
-        return named
-    if classes == {bool} or classes <= {int, float, Decimal}:
-        return infer_type(values)
-    if classes == {str} and named.kind in ("date", "datetime", "timestamp"):
-        with contextlib.suppress(ValueError):
-            if not any(isinstance(convert_value(value, named), str) for value in values):
-                return named
-    return types.TEXT
 
 
 def _is_unsized(source: Type) -> bool:
@@ -172,7 +119,7 @@ def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
     return Type("decimal", digits + scale, scale)
 
 
-def unify_columns(versions: Sequence[Sequence[str]], *, legacy: bool) -> list[str]:
+def unify_columns(versions: Sequence[Sequence[str]]) -> list[str]:
     """Return the columns that hold the values of all these versions exactly. Raises Permanent if there are none."""
     parsed = [parse_columns(columns) for columns in versions]
     large = frozenset[str]().union(*(version.large for version in parsed))
@@ -182,9 +129,9 @@ def unify_columns(versions: Sequence[Sequence[str]], *, legacy: bool) -> list[st
         wider = types.widen_type(earlier, field.type)
         if {earlier, field.type} == {types.INT64, types.FLOAT64} and field.name not in large:
             wider = types.FLOAT64
-        if (wider is None or has_unsized_decimal(wider)) and not legacy:
+        if wider is None or has_unsized_decimal(wider):
             raise build_conflict_error(field.name, f"it is {earlier} in some records and {field.type} in others")
-        unified[field.name] = wider or types.TEXT
+        unified[field.name] = wider
     return format_columns([Field(name, kind) for name, kind in unified.items()], large)
 
 

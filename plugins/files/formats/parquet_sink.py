@@ -25,7 +25,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.options import InvalidOption, about, formerly
+from collect_node.plugin.options import InvalidOption, about
 from plugins.files.formats import parquet_columns
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 class ParquetSinkOptions(FileSinkOptions, kw_only=True):
     types: Annotated[
-        dict[str, Annotated[str, formerly(timestamp="instant")]],
+        dict[str, str],
         about(
             "The types of columns, such as `text`, `integer`, `decimal(12,2)`, `date`, `timestamp` or `list<text>`. By "
             "default a column has the type that the source declares, or else the type of its values.",
@@ -114,9 +114,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
-        # In 1.0.0 each shard chose its own columns, and the shards of a folder may be different tables.
-        published = [] if self.context.legacy else self._read_published_columns()
-        stored, self._large_integers = parquet_columns.parse_columns(self.columns or published)
+        stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
         self._described: tuple[Schema, frozenset[str]] | None = None
         self._start_evolution(stored)
@@ -139,9 +137,6 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Return the column for a field. All columns count as inferred, since the files do not say which are."""
         if field.inferred and field.type == types.FLOAT64 and field.name in self._large_integers:
             return replace(field, type=types.INT64)
-        if self.context.legacy:
-            named = field.name in self._overrides and field.type.kind != "json"
-            field = field if named else replace(field, type=parquet_columns.choose_legacy_type(field))
         return Field(field.name, parquet_columns.choose_type(field.type), inferred=True)
 
     def _size_decimals(self, batch: Batch) -> Batch:
@@ -150,11 +145,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
         fields, records = list(batch.schema.fields), batch.records
         for index, field in enumerate(fields):
-            if (
-                self.context.legacy
-                or field.name in self._overrides
-                or not parquet_columns.has_unsized_decimal(field.type)
-            ):
+            if field.name in self._overrides or not parquet_columns.has_unsized_decimal(field.type):
                 continue
             column = self._evolution.schema.index_fields().get(field.name, Field("", types.NULL)).type
             if not isinstance(records, Columns):
@@ -180,11 +171,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._schema = arrow.to_arrow_schema(schema)
 
     def _announce_stream(self, batch: Batch) -> None:
-        if batch.schema.fields and not self.context.legacy:
+        if batch.schema.fields:
             self._build_table(replace(batch, records=[]))
 
     def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
-        return parquet_columns.unify_columns(columns, legacy=self.context.legacy)
+        return parquet_columns.unify_columns(columns)
 
     # ---- records
 
@@ -192,14 +183,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
         from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
-        if self.context.legacy:
-            batch = replace(batch, schema=parquet_columns.declare_legacy_fields(batch, self._evolution.schema))
         batch, evolution = self._size_decimals(batch), self._evolution
         if (table := evolution.cast_table(batch)) is None:
             columns = evolution.convert_batch(batch).items()
             table = build_table(batch.records, [(evolution.get_column(name), values) for name, values in columns])
-        if not self.context.legacy:
-            self._large_integers = self._large_integers.union(find_large_integers(table))
+        self._large_integers = self._large_integers.union(find_large_integers(table))
         self._update_columns()
         if batch.records and not self.columns:
             reason = "it has no fields, and a Parquet file needs a column"
@@ -207,8 +195,6 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return table
 
     def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
-        if self._partitions and self.context.legacy:  # a record without a folder must not decide the columns
-            self._partitions.group_by_folder(batch.records)
         table = self._build_table(batch)
         return {"": ((table, self._choose_folders(batch, table)) if self._partitions else table, table.num_rows)}
 
@@ -216,14 +202,10 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Return the number of each row's folder. Raises RecordsRefused."""
         import pyarrow as pa
 
-        from collect_node.plugin.values import to_json_value
         from plugins.files.formats.parquet_tables import group_rows
 
         assert self._partitions is not None
-        if self.context.legacy:  # 1.0.0 named the folders after the values of the source
-            groups, examples = pa.array(range(table.num_rows)), to_json_value(list(batch.records))
-        else:
-            groups, examples = group_rows(table, self._partitions.fields)
+        groups, examples = group_rows(table, self._partitions.fields)
         numbers, reasons = [], {}
         for group, example in enumerate(examples):
             try:
@@ -319,21 +301,9 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
 
-        columns = self._find_legacy_columns(parts, columns) if self.context.legacy else columns
         schema = arrow.to_arrow_schema(parquet_columns.parse_columns(columns).schema)
         with write_tables(file.write, schema) as writer:
             for name in parts:
                 with self._store.open_file(name) as stream, open_part(stream) as part:
                     for table in read_groups(part):
                         writer.add(table)
-
-    def _find_legacy_columns(self, parts: Sequence[str], columns: list[str]) -> list[str]:
-        """Give the columns the types that the parts need. 1.0.0 stored a column without any value as text."""
-        from plugins.files.formats.parquet_tables import list_filled_fields, open_part
-
-        versions = []
-        for name in parts:
-            with self._store.open_file(name) as stream, open_part(stream) as part:
-                versions.append(parquet_columns.format_columns(list_filled_fields(part), ()))
-        needed = {column.partition("\t")[2]: column for column in self._unify_columns(versions)}
-        return [needed.get(column.partition("\t")[2], column) for column in columns]

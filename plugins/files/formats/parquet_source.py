@@ -19,7 +19,6 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     CollectContext,
     CollectRequest,
-    Dropped,
     Permanent,
     Record,
     Schema,
@@ -57,7 +56,6 @@ class ParquetReader(SegmentReader):
     """Reads the rows of one segment, as columns or as records."""
 
     parse_rows = BATCH_ROWS
-    _legacy = False
     _max_bytes = 1 << 20
     """The size of what Arrow reads at a time."""
 
@@ -99,13 +97,10 @@ class ParquetReader(SegmentReader):
 
     # ---- the schema
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+    def prepare_output(self, context: CollectContext) -> None:
         from collect_node.plugin import arrow
 
-        super().prepare_output(context, legacy=legacy)
-        self._legacy = legacy
-        if legacy:
-            return
+        super().prepare_output(context)
         with self._translate_errors():
             fields = arrow.from_arrow_schema(self._wrapped.schema_arrow).index_fields()
             for name in self._int96:
@@ -143,7 +138,7 @@ class ParquetReader(SegmentReader):
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         if (batch := self._peek_batch(count)) is not None:
             self._consume_batch(batch, chunk)
-            self._add_selected_records(self._convert_to_records(batch, chunk), chunk)
+            self._add_selected_records(self._convert_to_records(batch), chunk)
 
     def _peek_batch(self, count: int) -> "pa.RecordBatch | None":
         """Return up to `count` of the next rows, without moving the position."""
@@ -223,19 +218,16 @@ class ParquetReader(SegmentReader):
             return None if any(map(has_infinite_times, columns.values())) else table
         return None
 
-    def _convert_to_records(self, batch: "pa.RecordBatch", chunk: ReadResult) -> list[Record]:
+    def _convert_to_records(self, batch: "pa.RecordBatch") -> list[Record]:
         from collect_node.plugin.arrow_values import ColumnConverter, format_intervals
 
         wrapped = dict(zip(self._int96, batch.columns[len(self._names) :], strict=True))
         columns = []
         for name, column in zip(self._names, batch.columns, strict=False):
-            converter = ColumnConverter(parse_json=not self.columnar, legacy=self._legacy)
+            converter = ColumnConverter(parse_json=not self.columnar)
             with self._translate_errors(f"column {name!r}: "):
-                readable = format_intervals(column) if name in self._intervals and not self._legacy else column
+                readable = format_intervals(column) if name in self._intervals else column
                 columns.append(converter.convert_column(readable, wrapped.get(name)))
-            if converter.not_finite and self._reports_rejects:
-                reason = "NaN or infinity was stored as null"
-                chunk.dropped.append(Dropped(reason, converter.not_finite, name, expected=True))
         return [dict(zip(self._names, row, strict=True)) for row in zip(*columns, strict=True)]
 
     def _sample_field(self, field: str) -> list[Any]:
@@ -243,7 +235,7 @@ class ParquetReader(SegmentReader):
         check_field_exists(field, self._names, self._name)
         with self._translate_errors():
             first = next(self._read_from_row(0), None)
-        records = [] if first is None else self._convert_to_records(first.slice(0, SAMPLE_RECORDS), ReadResult())
+        records = [] if first is None else self._convert_to_records(first.slice(0, SAMPLE_RECORDS))
         return [record[field] for record in records]
 
     @contextlib.contextmanager
@@ -290,7 +282,7 @@ class ParquetSource(FileSource[ParquetOptions]):
         first_group, flags = Segment(inputs[0], 0, 1), self._flag_partition_columns(inputs)
         context = CollectContext(request=CollectRequest(task="", run=""), shard=ShardPlan(key="0"))
         with contextlib.closing(self._open_segment(first_group, None, "", flags)) as reader:
-            reader.prepare_output(context, legacy=False)
+            reader.prepare_output(context)
             return self._add_file_field(reader.schema)
 
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:

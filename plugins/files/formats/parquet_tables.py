@@ -234,16 +234,6 @@ def _overlaps_selection(limits: pq.Statistics, selection: RowSelection) -> bool:
     return (above is None or high > above) and (up_to is None or low <= up_to)
 
 
-def list_filled_fields(file: pq.ParquetFile) -> list[Field]:
-    """Return the fields that have a value in a file without nested columns."""
-    groups = [file.metadata.row_group(number) for number in range(file.num_row_groups)]
-    return [
-        field
-        for index, field in enumerate(arrow.from_arrow_schema(file.schema_arrow).fields)
-        if any(getattr(group.column(index).statistics, "null_count", 0) < group.num_rows for group in groups)
-    ]
-
-
 def match_rows(erasure: Erasure, column: pa.ChunkedArray) -> pa.Array:
     """Return for each value whether its row must be erased."""
     values, forms = arrow.list_json_values(column), list_erasure_forms(column)

@@ -5,20 +5,14 @@ import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Annotated, Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from collect_node.plugin import Field, InvalidOption, ordering, parse_type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json, to_text
-from collect_node.plugin.options import formerly
 from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
 from plugins import formats
 
-ColumnType = Annotated[
-    Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"],
-    formerly(timestamp="instant"),
-]
-TypeName = Annotated[str, formerly(timestamp="instant")]
-"""A type in an option, in the words of `parse_type`. Check it with `check_type_names`."""
+ColumnType = Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"]
 DOMAINS: dict[str, int] = {
     **dict.fromkeys(("integer", "number", "decimal", *types.INTEGER_RANGES, *types.FLOAT_KINDS), ordering.NUMBER),
     **dict.fromkeys(("date", "datetime", "timestamp"), ordering.INSTANT),
@@ -124,13 +118,10 @@ def get_domain(name: str) -> int:
     return DOMAINS.get(parse_type(name).kind, ordering.STRING)
 
 
-def build_declared_cast(name: str, layout: formats.ValueLayout, *, legacy: bool = False) -> Cast:
-    """Build the cast to a type of the option `types`. It gives values in JSON form.
-
-    `legacy`: a date drops its time of day, as in version 1.0.0.
-    """
+def build_declared_cast(name: str, layout: formats.ValueLayout) -> Cast:
+    """Build the cast to a type of the option `types`. It gives values in JSON form."""
     is_standard = layout is formats.STANDARD
-    if name in _PLAIN_WORDS and (legacy or name != "date"):
+    if name in _PLAIN_WORDS and name != "date":
         return build_cast(name, layout)._replace(is_standard=is_standard)  # type: ignore[arg-type]  # checked above
     target, domain = parse_type(name), get_domain(name)
     convert, is_json = build_converter(target), target.kind in ("json", *types.NESTED_KINDS)

@@ -261,7 +261,7 @@ class SegmentReader:
     def close(self) -> None:
         self._exit_stack.close()
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:  # noqa: ARG002 -- for subclasses
+    def prepare_output(self, context: CollectContext) -> None:
         """Choose the form of the records before a shard reads them. Subclasses may set `schema` here."""
         self.structs = context.accepts_structs and self.selection is None and not self.options.file_field
         self.columnar = context.accepts_columns
@@ -351,8 +351,8 @@ class PartitionReader(SegmentReader):
     def close(self) -> None:
         self._reader.close()
 
-    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
-        self._reader.prepare_output(context, legacy=legacy)
+    def prepare_output(self, context: CollectContext) -> None:
+        self._reader.prepare_output(context)
         self._reader.structs = False
         self.schema = self._reader.schema
         if self.schema.fields:
@@ -426,8 +426,6 @@ class FileSource(Source[FileOptionsT]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        if context.legacy:  # version 1.0.0 added no fields for folders
-            self.options = msgspec.structs.replace(self.options, hive_partitioning=False)
         self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
         self._input_options = InputOptions(
             compression=self.options.compression,
@@ -477,7 +475,7 @@ class FileSource(Source[FileOptionsT]):
             number, segment = numbered
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             with contextlib.closing(reader):
-                await self._call_blocking(functools.partial(reader.prepare_output, context, legacy=self.context.legacy))
+                await self._call_blocking(reader.prepare_output, context)
                 for warning in reader.warnings:
                     self.context.warn(warning)
                 reader.schema, first = self._add_file_field(reader.schema), position
@@ -574,7 +572,7 @@ class FileSource(Source[FileOptionsT]):
         return Field(name, infer_type(values), inferred=True)
 
     def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
-        if request.needs_schema and not self.context.legacy and self._samples_types():
+        if request.needs_schema and self._samples_types():
             self.schema = self._infer_schema(segments)
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:

@@ -3,7 +3,6 @@
     <folder>/_commits/<run>/<shard>/<from>     one commit: its parts, the positions `from` and `to`, sizes
     <folder>/_commits/<run>/<shard>/@columns   the columns of a stream that was announced without records
     <folder>/_commits/<run>/@run               the run was opened
-    <folder>/_commits/<run>/@published=<hash>  how version 1.0.0 publishes shards. Several markers of a run add up
 
 A commit record is created once, under the name of the position it starts from. So if two writers are at the same
 position, exactly one commits. The chain of a shard starts at null. Each record's `to` names the next record, and the
@@ -28,7 +27,6 @@ COMMITS_FOLDER = "_commits"
 TEMP_FOLDER = f"{COMMITS_FOLDER}/@parts"
 COLUMNS_FILE = "@columns"
 OPENED_FILE = "@run"
-PUBLISHED_PREFIX = "@published="
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:+-]{0,63}")
 
 StoredRecord = TypeVar("StoredRecord")
@@ -45,7 +43,7 @@ class FolderOwner(msgspec.Struct, kw_only=True):
 class PartFile(msgspec.Struct, frozen=True, kw_only=True):
     """A file with records of one commit. `file`: its visible name. `temp`: its name until it is published.
 
-    `schema`: the hash of its columns. Version 1.0.0 did not store it.
+    `schema`: the hash of its columns.
     """
 
     file: str
@@ -88,17 +86,6 @@ class OpenedRun(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 1
     run: str
     generation: int
-
-
-class PublishMarker(msgspec.Struct, frozen=True, kw_only=True):
-    """A published run and its published shards. The run may be published again with more shards."""
-
-    version: int = 1
-    run: str
-    generation: int
-    complete: bool
-    replaces: bool
-    shards: list[str]
 
 
 def to_file_name(text: str) -> str:
@@ -206,25 +193,6 @@ def read_folder_owner(store: FileStore) -> FolderOwner:
         return FolderOwner(task="unknown")
 
 
-def get_marker_path(marker: PublishMarker) -> str:
-    digest = hashlib.blake2b(msgspec.json.encode(marker), digest_size=8).hexdigest()
-    return f"{get_run_folder(marker.run)}/{PUBLISHED_PREFIX}{digest}"
-
-
-def read_marker(store: FileStore, folder: str) -> PublishMarker | None:
-    """Read the combined marker in the folder of a run. None: it has none."""
-    names = [name for name in store.list_files(folder) if name.startswith(PUBLISHED_PREFIX)]
-    if not (marks := [mark for name in names if (mark := load_record(store, f"{folder}/{name}", PublishMarker))]):
-        return None
-    return PublishMarker(
-        run=marks[0].run,
-        generation=max(mark.generation for mark in marks),
-        complete=any(mark.complete for mark in marks),
-        replaces=any(mark.replaces for mark in marks),
-        shards=sorted({shard for mark in marks for shard in mark.shards}),
-    )
-
-
 def list_run_folders(store: FileStore) -> list[str]:
     return [f"{COMMITS_FOLDER}/{name}" for name in store.list_folders(COMMITS_FOLDER) if not name.startswith("@")]
 
@@ -234,9 +202,8 @@ def read_opened_run(store: FileStore, folder: str) -> OpenedRun | None:
 
 
 def remove_stray_folder(store: FileStore, run: str) -> None:
-    """Remove the folder of a run that accepts no commits, unless it has a marker: the log may not know that yet."""
-    if read_marker(store, get_run_folder(run)) is None:
-        store.remove_folder(get_run_folder(run))
+    """Remove the folder of a run that accepts no commits. A slower node may have created it again."""
+    store.remove_folder(get_run_folder(run))
 
 
 def list_chains(store: FileStore, run: str) -> list[CommitChain]:

@@ -9,15 +9,15 @@ from collect_node.plugin import Permanent, Retryable
 from plugins.files.stores.compression import SUFFIXES
 from plugins.files.stores.inputs import CORRUPTION_ERRORS, DECOMPRESSORS
 from plugins.files.stores.store import FileStore
-from plugins.files.writing.log import is_current_version, read_current_state
+from plugins.files.writing.log import is_current_version, read_log
 
 
 class PublishedFiles:
     """The files of the result as it is now, oldest first. `single_file`: its store and name, if it is one file."""
 
-    def __init__(self, store: FileStore, single_file: tuple[FileStore, str] | None, path: str, *, legacy: bool) -> None:
+    def __init__(self, store: FileStore, single_file: tuple[FileStore, str] | None, path: str) -> None:
         self._folder, self._path = store, path
-        self._log = log = read_current_state(store, everywhere=legacy)
+        self._log = log = read_log(store)
         log.load_pages(store)
         self._parts = [part for run in log.list_visible_runs() for part in sorted(run.parts, key=lambda at: at.shard)]
         self._single_file = single_file

@@ -15,7 +15,7 @@ from collect_node.plugin import Erasure, Retryable
 from plugins.files.stores.store import FileStore, rename_file
 from plugins.files.writing.commits import TEMP_FOLDER, CommitChain, CommitRecord, PartFile, list_run_folders
 from plugins.files.writing.folder import OutputFolder
-from plugins.files.writing.log import PublishedPart, PublishLog, read_current_state, read_log
+from plugins.files.writing.log import PublishLog, read_log
 from plugins.files.writing.parts import PartWriter
 
 FILES_PER_VERSION = 100
@@ -93,22 +93,13 @@ class _PublishedEraser:
                 run.erased += part.records - new.records
                 self.erased[key], changed = part.records - new.records, True
                 log.obsolete_files += [part.temp] if new.records else [part.temp, part.file]
-                self._update_legacy_commit(part, new)
             if changed:
                 run.parts = [part for part in run.parts if part.records or not part.shard]
         return changed
 
-    def _update_legacy_commit(self, part: PublishedPart, new: PartFile) -> None:
-        """Update the commit record, if it was kept, because nodes of version 1.0.0 build the manifest from it."""
-        chain = CommitChain.for_shard(self._store, part.run, part.shard)
-        for commit in chain.read():
-            if old := next((other for other in commit.parts if other.file == part.file), None):
-                commit_without = _replace_part(commit, old, new)
-                chain.replace_commit(replace(commit_without, parts=[p for p in commit_without.parts if p.records]))
-
 
 def _read_whole_log(store: FileStore) -> PublishLog:
-    log = read_current_state(store, everywhere=True)
+    log = read_log(store)
     log.load_pages(store)
     return log
 

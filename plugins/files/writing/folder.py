@@ -24,7 +24,6 @@ from plugins.files.writing.log import (
     PageLost,
     PublishLog,
     get_version_path,
-    import_markers,
     is_current_version,
     list_versions,
     read_log,
@@ -46,15 +45,13 @@ its version is the current one.
 class OutputFolder:
     """The folder of a sink, and the functions of its format.
 
-    `single_file`: the name of the one output file in `parent_store`; "" if the folder is the result. `legacy`: keep
-    the layout of version 1.0.0, whose nodes may still publish here.
+    `single_file`: the name of the one output file in `parent_store`; "" if the folder is the result.
     """
 
     store: FileStore
     parent_store: FileStore
     single_file: str
     task: str
-    legacy: bool
     join_parts: JoinParts
     unify_columns: Callable[[list[list[str]]], list[str]]
     _doubts_single_file: bool = False
@@ -82,12 +79,11 @@ class OutputFolder:
         outputs: dict[str, str] = {}
         try:
             try:
-                imported = import_markers(store, log, everywhere=self.legacy or not publishes)
-                if not (change(log) or imported):
+                if not change(log):
                     return not current.sequence or self._apply_version(current, restore=publishes)
                 self._remove_superseded_runs(log)
                 self._plan_renames(log)
-                if current.archive or (publishes and not self.legacy):
+                if current.archive or publishes:
                     write_pages(store, log)
                 # Write the outputs before the log, to reserve their disk space. If the disk were full later, this run
                 # would fail and yet be published, and the next one would collect the same records again.
@@ -194,8 +190,6 @@ class OutputFolder:
     def _list_abandoned_files(self, log: PublishLog) -> list[str]:
         """List the hidden files that can no longer be published, provided that this version is still current."""
         names = [f"{TEMP_FOLDER}/{name}" for name in self.store.list_files(TEMP_FOLDER)]
-        if log.archive is None:  # version 1.0.0 kept them next to the visible files
-            names += [name for name in self.store.list_files() if _SHARD_TEMP.fullmatch(name)]
         opened = set(list_run_folders(self.store) if names else ()) - set(log.obsolete_folders)
         hidden = {part.temp for run in log.runs for part in run.parts}
         sealed = {(get_run_folder(run.run), to_file_name(shard)) for run in log.runs for shard in run.shards}

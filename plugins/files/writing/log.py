@@ -25,14 +25,10 @@ from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
     TEMP_FOLDER,
-    CommitChain,
     CommitRecord,
     get_end_position,
     get_run_folder,
-    hash_columns,
-    list_run_folders,
     load_record,
-    read_marker,
     read_opened_run,
 )
 from plugins.tables.runs import PublishedResult, RunRank, rank_run, select_published_runs
@@ -75,10 +71,7 @@ class PublishedPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class PublishedRun(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A run that was handed to `publish`. `erased`: how many records were taken out of its parts later.
-
-    `damaged`: version 1.0.0 published it, and some of its commit records are gone.
-    """
+    """A run that was handed to `publish`. `erased`: how many records were taken out of its parts later."""
 
     run: str
     generation: int
@@ -88,7 +81,6 @@ class PublishedRun(msgspec.Struct, kw_only=True, omit_defaults=True):
     parts: list[PublishedPart] = []
     columns: list[str] = []
     erased: int = 0
-    damaged: bool = False
 
     @property
     def rank(self) -> RunRank:
@@ -97,7 +89,7 @@ class PublishedRun(msgspec.Struct, kw_only=True, omit_defaults=True):
     @property
     def is_empty(self) -> bool:
         """Whether the result would be the same without this run."""
-        return self.complete and not (self.replaces or self.parts or self.damaged or self.records)
+        return self.complete and not (self.replaces or self.parts or self.records)
 
     @property
     def records(self) -> int:
@@ -111,7 +103,7 @@ class PublishedRun(msgspec.Struct, kw_only=True, omit_defaults=True):
             PublishedPart(
                 file=part.file, run=self.run, shard=shard, from_=commit.from_, to=commit.to, records=part.records,
                 bytes=part.bytes, sha256=part.sha256, temp=part.temp,
-                schema=part.schema or hash_columns(commit.columns),
+                schema=part.schema,
             )
             for commit in commits
             for part in commit.parts
@@ -265,47 +257,6 @@ def write_log(store: FileStore, log: PublishLog) -> bool:
     if log.sequence == 1:
         store.make_folder(LOG_FOLDER)
     return store.create_exclusive(get_version_path(log.sequence), msgspec.json.encode(log))
-
-
-def import_markers(store: FileStore, log: PublishLog, *, everywhere: bool, skip_run: str = "") -> bool:
-    """Add the runs that version 1.0.0 has published to the log, in memory. Returns whether there were any.
-
-    Unless `everywhere` is set, it looks only at runs after the last one in the log.
-    """
-    known = {get_run_folder(run.run) for run in log.runs if run.complete}
-    known |= {get_run_folder(skip_run)} if skip_run else set()
-    after = "" if everywhere or not log.runs else get_run_folder(log.runs[-1].run)
-    folders = [folder for folder in list_run_folders(store) if folder >= after and folder not in known]
-    if not log.sequence and len(folders) > 1:
-        with store.cache_folder(""):
-            store.prefetch_folders(inner for folder in folders for inner in (folder, *store.list_paths(folder)))
-            return any([_import_marker(store, log, folder) for folder in folders])  # noqa: C419 -- import them all
-    return any([_import_marker(store, log, folder) for folder in folders])  # noqa: C419 -- as above
-
-
-def _import_marker(store: FileStore, log: PublishLog, folder: str) -> bool:
-    if (marker := read_marker(store, folder)) is None:
-        return False
-    run = log.find_run(store, marker.generation, marker.run) or log.add_run(marker.generation, marker.run)
-    shards = [shard for shard in marker.shards if shard not in run.shards]
-    if run.complete or not (shards or marker.complete or marker.replaces != run.replaces):
-        return False
-    run.complete, run.replaces = marker.complete, marker.replaces
-    for shard in shards:
-        commits = CommitChain.for_shard(store, run.run, shard).read()
-        run.damaged |= not (commits and commits[-1].sealed)
-        run.columns = next((commit.columns for commit in reversed(commits) if commit.columns), run.columns)
-        run.add_shard(shard, commits)
-    run.parts = [msgspec.structs.replace(part, temp="") if store.has_file(part.file) else part for part in run.parts]
-    run.parts.sort(key=lambda part: part.shard)
-    return True
-
-
-def read_current_state(store: FileStore, *, everywhere: bool, skip_run: str = "") -> PublishLog:
-    """Read the log, with the runs that version 1.0.0 has published since."""
-    log = read_log(store)
-    import_markers(store, log, everywhere=everywhere, skip_run=skip_run)
-    return log
 
 
 def is_forgotten_run(store: FileStore, log: PublishLog, generation: int, run: str) -> bool:

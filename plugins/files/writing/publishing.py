@@ -8,14 +8,10 @@ import contextlib
 import json
 from dataclasses import dataclass
 
-import msgspec
-
 from collect_node.plugin import Permanent, Retryable, RunSummary
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
     CommitChain,
-    PublishMarker,
-    get_marker_path,
     get_run_folder,
     list_chains,
     list_run_folders,
@@ -70,10 +66,7 @@ class RunPublisher:
         run.complete, run.replaces = summary.complete, run.replaces or summary.replaces
         columns = self._add_shards(run, shards)
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
-        if self.folder.legacy:
-            self._add_marker(log, run)
-        else:
-            self._merge_parts(log, run)
+        self._merge_parts(log, run)
         if log.select_result().floor != before.floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
         self._discard_chains(log)
@@ -91,8 +84,7 @@ class RunPublisher:
             known = run or PublishedRun(run=summary.run, generation=summary.generation)
             if set(summary.shards) - known.shards.keys() and summary.records > known.records:
                 raise build_published_error(summary.run)
-            if not self.folder.legacy:  # a slower node may have created it again
-                remove_stray_folder(store, summary.run)
+            remove_stray_folder(store, summary.run)
             return None
         elif not summary.complete and run.shards.keys() >= set(summary.shards):
             return None
@@ -131,17 +123,6 @@ class RunPublisher:
         for part in hidden:
             if not (part.temp in present or store.has_file(part.temp) or store.has_file(part.file)):
                 raise build_lost_files_error(self.path, part.file)
-
-    def _add_marker(self, log: PublishLog, run: PublishedRun) -> None:
-        """Let a node of version 1.0.0 see that the run is published."""
-        run.parts.sort(key=lambda part: part.shard)
-        if not run.is_empty:
-            shards = sorted(self.summary.shards)
-            marker = PublishMarker(
-                run=run.run, generation=run.generation, complete=run.complete, replaces=run.replaces, shards=shards
-            )
-            temp = self.folder.store.write_new_file(log.make_temp_name(), msgspec.json.encode(marker))
-            log.renames[get_marker_path(marker)] = temp
 
     def _merge_parts(self, log: PublishLog, run: PublishedRun) -> None:
         folder = self.folder
@@ -186,9 +167,9 @@ class RunPublisher:
         for run in log.runs:
             if (folder := get_run_folder(run.run)) not in existing:
                 continue
-            if result.is_superseded(run.generation, run.run) or (run.is_empty if self.folder.legacy else run.complete):
+            if result.is_superseded(run.generation, run.run) or run.complete:
                 log.obsolete_folders.append(folder)
-            elif not self.folder.legacy and run.run == self.summary.run:
+            elif run.run == self.summary.run:
                 log.obsolete_folders += [CommitChain.for_shard(store, run.run, shard).folder for shard in run.shards]
 
     def _forget_empty_runs(self, log: PublishLog) -> None:

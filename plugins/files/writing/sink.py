@@ -81,7 +81,7 @@ from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
 from plugins.files.writing.history import JOURNAL_TABLE, FileHistory, FolderSink
-from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_current_state, read_log
+from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
@@ -220,7 +220,6 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             self._path = folder = f"{folder.rstrip('/')}/{context.site}"
         self._store = await open_store(context, folder)
         self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
-        self._keeps_layout = context.legacy and not self.options.compact
         self._partitions = Partitioner(self.options.partition) if self.options.partition else None
 
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -277,7 +276,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         if not accept:
-            return await self._call_store(describe_missing_files, self._store, legacy=self._keeps_layout)
+            return await self._call_store(describe_missing_files, self._store)
         await self._call_store(
             self._build_folder(task).update_log, functools.partial(accept_missing_files, self._store)
         )
@@ -413,10 +412,8 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         except FileNotFoundError:  # another node is removing the folder of the run
             is_new = self._chain.create_folder(context.run, context.generation)
         commits = self._chain.read()
-        # Looking for a marker lists all shards of the run. A shard that a marker names has at least its seal.
-        skip_run = "" if commits or self._keeps_layout else context.run
         # read the log last: a publish changes it before it removes the chain
-        log = read_current_state(self._store, everywhere=self._keeps_layout, skip_run=skip_run)
+        log = read_log(self._store)
         self._published_columns = log.get_columns(context.generation) if self.keeps_columns else []
         self._published_end = self._find_published_end(log, is_new=is_new)
         end = self._published_end or ShardEnd.from_commits(commits)
@@ -439,7 +436,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
                 self._discard_parts()
                 raise build_published_error(name)
             return None
-        if run.complete and (is_new or not self._keeps_layout):
+        if run.complete:
             remove_stray_folder(store, name)
         return run.shards.get(self._context.shard, ShardEnd() if run.complete else None)
 
@@ -495,14 +492,14 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         owner = read_folder_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
-        runs = read_current_state(self._store, everywhere=self._keeps_layout).runs
+        runs = read_log(self._store).runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
         owner = read_folder_owner(self._store)
-        log = read_current_state(self._store, everywhere=self._keeps_layout)
+        log = read_log(self._store)
         runs = log.runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
         has_rows = any(part.records for visible in log.list_visible_runs() for part in visible.parts)
@@ -520,7 +517,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     def _digest_files(self) -> str:
         """Digest local files by content, and remote ones by size. Returns "" if one is gone, which is not an edit."""
         store = self._parent_store if self._single_file else self._store
-        runs = read_current_state(self._store, everywhere=self._keeps_layout).list_visible_runs()
+        runs = read_log(self._store).list_visible_runs()
         names = [self._single_file] if self._single_file else [part.file for run in runs for part in run.parts]
         checksum = 0
         for name in sorted(names):
@@ -616,7 +613,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     def _list_published_files(self) -> PublishedFiles:
         single_file = (self._parent_store, self._single_file) if self._single_file else None
-        return PublishedFiles(self._store, single_file, self._path, legacy=self._keeps_layout)
+        return PublishedFiles(self._store, single_file, self._path)
 
     def _read_newest_schema(self) -> Schema:
         files = self._list_published_files()
@@ -658,7 +655,6 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             parent_store=self._parent_store,
             single_file=self._single_file,
             task=task,
-            legacy=self._keeps_layout,
             join_parts=self._join_parts,
             unify_columns=unify_columns,
         )

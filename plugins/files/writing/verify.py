@@ -25,7 +25,7 @@ from plugins.files.writing.commits import (
     get_run_folder,
     read_folder_owner,
 )
-from plugins.files.writing.log import PageLost, PublishedPart, PublishLog, is_current_version, read_current_state
+from plugins.files.writing.log import PageLost, PublishedPart, PublishLog, is_current_version, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE, encode_manifest
 
 MANY_FILES = 200
@@ -35,9 +35,9 @@ _Problem = tuple[str, str, str]
 """The kind of finding, the file, and what is wrong."""
 
 
-def describe_missing_files(store: FileStore, *, legacy: bool) -> str:
+def describe_missing_files(store: FileStore) -> str:
     """Describe the published files that are gone; "" if none were found."""
-    while missing := _list_missing_files(store, log := read_current_state(store, everywhere=legacy)):
+    while missing := _list_missing_files(store, log := read_log(store)):
         if is_current_version(store, log.sequence):  # otherwise another node may have replaced them
             return f"the folder lacks {missing[0]}" + (
                 f" and {format_count(len(missing) - 1, 'more file')}" if missing[1:] else ""
@@ -47,7 +47,7 @@ def describe_missing_files(store: FileStore, *, legacy: bool) -> str:
 
 def _list_missing_files(store: FileStore, log: PublishLog) -> list[str]:
     runs = log.list_visible_runs()
-    missing = [f"{get_run_folder(run.run)}, the commit records of a run" for run in runs if run.damaged]
+    missing = []
     if (archive := log.archive) is not None and archive.files:
         if (oldest := archive.oldest_file) and oldest not in log.renames and not store.has_file(oldest):
             missing.append(oldest)
@@ -76,9 +76,8 @@ def accept_missing_files(store: FileStore, log: PublishLog) -> bool:
         log.archive, log.next_check, changed = None, "", True
     lost = {part.file for part in _find_lost_parts(store, log, log.list_visible_parts())}
     for run in log.list_visible_runs():
-        changed |= run.damaged
         run.erased += sum(part.records for part in run.parts if part.file in lost)
-        run.parts, run.damaged = [part for part in run.parts if part.file not in lost], False
+        run.parts = [part for part in run.parts if part.file not in lost]
     return changed or bool(lost)
 
 
@@ -94,7 +93,7 @@ def verify_shards(
     with store.cache_folder(TEMP_FOLDER):
         lost = {shard for shard in shards if not all(store.has_file(part.temp) for part in parts[shard])}
     # read the log last: a publish changes it before it takes the chains and their parts away
-    published = read_current_state(store, everywhere=bool(lost)).find_run(store, generation, run)
+    published = read_log(store).find_run(store, generation, run)
     ends = published.shards if published else {}
     for shard in lost - ends.keys() if discard else ():
         store.remove_folder(chains[shard].folder)
@@ -136,12 +135,11 @@ def _check_manifest(store: FileStore, task: str) -> tuple[PublishLog | None, lis
     if manifest.get("task") != task:
         return None, [("manifest", MANIFEST_FILE, f"belongs to task {manifest.get('task')}")]
     try:
-        expected = _rebuild_manifest(store, task, log := read_current_state(store, everywhere=True))
+        expected = _rebuild_manifest(store, task, log := read_log(store))
         log.load_pages(store)
     except CollectError as error:
         return None, [("manifest", COMMITS_FOLDER, str(error))]
-    # version 1.0.0 also lists the empty runs
-    if manifest | {"runs": []} != msgspec.json.decode(expected) | {"runs": []}:
+    if manifest != msgspec.json.decode(expected):
         return log, [("manifest", MANIFEST_FILE, "is not what the commit records say")]
     return log, []
 
@@ -150,8 +148,6 @@ def _rebuild_manifest(store: FileStore, task: str, log: PublishLog) -> bytes:
     """Compute the manifest, which is a pure function of the log. Raises Permanent."""
     if read_folder_owner(store).task != task or not log.runs:
         raise Permanent("the commit records of this task are missing", code="sink-damaged")
-    if damaged := next((run for run in log.list_visible_runs() if run.damaged), None):
-        raise Permanent(f"commit records of run {damaged.run} are missing", code="sink-damaged")
     return encode_manifest(store, task, log, b"")
 
 
@@ -159,7 +155,7 @@ def _repair_manifest(store: FileStore, task: str) -> bool:
     """Write the manifest from the log, unless that is missing or damaged."""
     before = b""
     try:  # a run may be published meanwhile
-        while (content := _rebuild_manifest(store, task, read_current_state(store, everywhere=True))) != before:
+        while (content := _rebuild_manifest(store, task, read_log(store))) != before:
             store.replace_file(MANIFEST_FILE, before := content)
     except (CollectError, OSError):
         return False

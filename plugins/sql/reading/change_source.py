@@ -5,8 +5,6 @@ import itertools
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Annotated, Any, TypeVar
 
-from msgspec.structs import replace
-
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -20,7 +18,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.values import to_json_value
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
@@ -52,9 +50,7 @@ class SqlChangesOptions(SqlOptions):
         str | None,
         about("The schema of the tables (in MySQL, a database). By default that of the connection.", "public"),
     ] = None
-    initial_snapshot: Annotated[
-        bool, about("Whether the first run begins with the existing rows.", False), formerly("existing")
-    ] = True
+    initial_snapshot: Annotated[bool, about("Whether the first run begins with the existing rows.", False)] = True
     idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records of `table`. By default its name.", "orders")] = ""
 
@@ -158,9 +154,8 @@ class SqlChangeSource(ChangeSource[OptionsT]):
     async def _get_relation(self, db: Database, table: str) -> Relation:
         if table not in self._relations:
             described = _require_free_names(await self.describe_relation(db, table))
-            if not self.context.legacy:
-                probed = await probe_fields(db, described)
-                described = described.read_exactly(db, probed, self.context.count_changed_values, typed=False)
+            probed = await probe_fields(db, described)
+            described = described.read_exactly(db, probed, self.context.count_changed_values, typed=False)
             self._relations[table] = described.adapt_order(irregular=False, index_order=True)
         return self._relations[table]
 
@@ -168,7 +163,7 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         if table not in self._snapshots:
             async with self.borrow_connection() as db:
                 described = await self._get_relation(db, table)
-                if not (context.changes.mirrors or self.context.legacy):
+                if not context.changes.mirrors:
                     _require_free_names(described, (TABLE, SEQUENCE))
                 if not described.keyless:
                     rows, size = (
@@ -188,9 +183,7 @@ class SqlChangeSource(ChangeSource[OptionsT]):
     ) -> AsyncGenerator[Batch, None]:
         async with self.borrow_connection() as db:
             table, label = await self._get_relation(db, stream), self.options.stream or stream
-            reader = read_selection(
-                db, table, selection, context, Batch(label, [], None, None, schema=self.build_schema(table))
-            )
+            reader = read_selection(db, table, selection, context, Batch(label, [], None, None, schema=table.schema))
             async with contextlib.aclosing(reader) as batches:
                 async for batch in batches:
                     yield batch
@@ -221,7 +214,7 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         raise Permanent(f"table {table} has no primary key, so its changes cannot be followed", code="key")
 
     def _convert_page(self, described: Relation, rows: KeysetScan, page: RowPage, context: CollectContext) -> TablePage:
-        schema = self.build_schema(described)
+        schema = described.schema
         if context.accepts_columns and len(page.rows) > scan.FIRST_ROWS:
             from plugins.sql import arrow_pages
 
@@ -230,19 +223,15 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         records, rejected = rows.convert_page(page)
         return TablePage(records, schema, bytes=estimate_bytes(records), rejected=rejected)
 
-    def build_schema(self, described: Relation) -> Schema:
-        return replace(described.legacy_schema, key=described.primary_key) if self.context.legacy else described.schema
-
     async def read_schema(self, table: str) -> Schema:
         async with self.borrow_connection() as db:
-            return self.build_schema(_require_free_names(await self.describe_relation(db, table)))
+            return _require_free_names(await self.describe_relation(db, table)).schema
 
     async def fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
         rows: dict[str, Record] = {}
         async with self.borrow_connection() as db:
             described = await self.describe_relation(db, table)
-            if not self.context.legacy:
-                described = described.read_exactly(db, Schema(), self.context.count_changed_values, typed=False)
+            described = described.read_exactly(db, Schema(), self.context.count_changed_values, typed=False)
             wanted = [[record[column.name] for column in described.key] for record in keys]
             for start in range(0, len(wanted), KEYS_PER_STATEMENT):
                 where = match_keys(db, described.key, wanted[start : start + KEYS_PER_STATEMENT])

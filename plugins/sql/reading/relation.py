@@ -6,7 +6,6 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
-from collect_node.plugin.types import DECIMAL, NULL, Field, parse_type
 from plugins.option_decoding import find_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
@@ -41,11 +40,6 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_ordered_by_primary_key(self) -> bool:
         return not self.keyless and self.primary_key == tuple(column.name for column in self.key)
-
-    @property
-    def legacy_schema(self) -> Schema:
-        """The types of the values as version 1.0.0 gave them. Columns have these until `read_exactly`."""
-        return Schema(tuple(map(_build_legacy_field, self.columns.values())))
 
     def read_exactly(self, db: Database, probed: Schema, count_changed: ChangeCounter, *, typed: bool) -> "Relation":
         """Return the relation with the values of its `schema`. Positions stay as they are.
@@ -183,13 +177,6 @@ def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -
     digest = db.build_row_digest(relation.columns.values())
     order = replace(db.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
     return replace(relation, key=[digest], order=[order], keyless=True)
-
-
-def _build_legacy_field(column: Column) -> Field:
-    try:
-        return Field(column.name, parse_type(column.kind) if column.kind else NULL, inferred=not column.kind)
-    except ValueError:  # a scale below zero or above the precision
-        return Field(column.name, DECIMAL)
 
 
 def _get_key_column(db: Database, relation: Relation, name: str) -> Column:

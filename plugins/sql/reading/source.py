@@ -209,7 +209,7 @@ class SqlSource(Source[SqlSourceOptions]):
         relations, combined = await self._describe_relations(request.stream), self._combines_tables(request)
         if combined:
             _check_multi_table_request(relations, request)
-        elif not self.context.legacy:
+        else:
             self.schema = await self._probe_fields(relations[0], request)
         relations = [await self._choose_values(table, self.schema) for table in relations]
         db = await self._ensure_connected()
@@ -286,8 +286,7 @@ class SqlSource(Source[SqlSourceOptions]):
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         db, stream = await self._ensure_connected(), self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
-        schema = table.legacy_schema if self.context.legacy else table.schema
-        read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, schema))
+        read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, table.schema))
         read_version = functools.partial(read_data_version, db, table)
         async with contextlib.aclosing(read_shard(self.context, context, read, read_version)) as batches:
             async for batch in batches:
@@ -301,8 +300,7 @@ class SqlSource(Source[SqlSourceOptions]):
             if described.name not in self._probed:
                 self._probed[described.name] = await probe_fields(db, described)
             table = await self._choose_values(described, self._probed[described.name], typed=context.accepts_columns)
-            schema = table.legacy_schema if self.context.legacy else table.schema
-            empty = Batch(self.options.stream or table.name, [], None, None, schema=schema)
+            empty = Batch(self.options.stream or table.name, [], None, None, schema=table.schema)
             async with contextlib.aclosing(read_selection(db, table, selection, context, empty)) as batches:
                 async for batch in batches:
                     yield batch
@@ -317,8 +315,6 @@ class SqlSource(Source[SqlSourceOptions]):
         return sum([await count_rows(db, table) for table in await self._describe_relations(stream)])
 
     async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
-        if self.context.legacy:
-            return table
         return table.read_exactly(
             await self._ensure_connected(), probed, self.context.count_changed_values, typed=typed
         )

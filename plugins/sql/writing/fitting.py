@@ -40,17 +40,8 @@ from plugins.tables.sites import SITE_TYPES
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_OLD_WORD = re.compile(
-    r"(boolean|integer|number|date|time|datetime|timestamp|binary|json)\( *[0-9]{1,4} *(, *[0-9]{1,4} *)?\)"
-)
-"""Version 1.0.0 took digits after any word, as in `timestamp(3)`."""
 _Checks = dict[str, tuple[str, ValueCheck]]
 """The declaration and the check of each column that needs one, by its folded name."""
-
-
-def parse_column_type(word: str) -> Type:
-    """Parse a word of the option `types`. Raises ValueError."""
-    return parse_type(old[1] if (old := _OLD_WORD.fullmatch(word)) else word)
 
 
 def build_site_key_error(table: str, key: Sequence[str]) -> Permanent:
@@ -102,7 +93,7 @@ class TableFitter(SinkPart):
 
     def __post_init__(self) -> None:
         self._context = self.schemas.context
-        self._overrides = {name: parse_column_type(word) for name, word in self._context.options.types.items()}
+        self._overrides = {name: parse_type(word) for name, word in self._context.options.types.items()}
         self._overrides |= SITE_TYPES if self.schemas.site else {}
         self._compact = False
         """The database has refused a table because its rows were too wide."""
@@ -114,8 +105,6 @@ class TableFitter(SinkPart):
         apply. Raises RecordsRefused for the records that do not fit.
         """
         fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
-        legacy = self._context.legacy  # its values go straight into the columns that version 1.0.0 has made
-        fields = [replace(field, inferred=field.inferred or legacy) for field in fields]
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
             if table is None:
@@ -124,10 +113,10 @@ class TableFitter(SinkPart):
             if self.schemas.site:
                 fields = await self._restrict_site_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
-            is_strict = plan.constrained or (stored and not legacy)
+            is_strict = plan.constrained or stored
             batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
-            checks = {} if legacy else self._build_value_checks(stored, batch.schema)
+            checks = self._build_value_checks(stored, batch.schema)
             cast = evolution.cast_table(batch) if columnar and not checks else None
             if cast is not None and self.db.takes_tables:
                 fitted.table = cast
@@ -233,12 +222,6 @@ class TableFitter(SinkPart):
         fixed = {field.name for field in stored if db.fold_case(field.name) in folded or field.type == types.NULL}
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
 
-        def is_verbatim(column: Field, field: Field | None, values: list[Any]) -> bool:
-            is_chosen = column.name in fixed or column.name in self._overrides
-            if self._context.legacy and is_chosen and {*map(type, values)} <= {str, type(None)}:
-                return True  # version 1.0.0 let the database read text in all its formats
-            return db.is_verbatim(column, field) or (self._context.legacy and not db.typed)
-
         def count_changed_values(field: str, reason: str, count: int) -> None:
             fitted.changed[field, reason] += count
 
@@ -252,12 +235,10 @@ class TableFitter(SinkPart):
             overrides=self._overrides,
             fixed=fixed,
             fold_case=db.fold_case,
-            is_verbatim=is_verbatim,
+            is_verbatim=lambda column, field, _values: db.is_verbatim(column, field),
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
-        if self._context.legacy and not self.db.typed and field.name not in self._overrides:
-            field = Field(field.name, types.NULL)  # version 1.0.0 declared no types there
         if self.schemas.site and field.name == SITE:
             key = key or [field]  # a key gets a collation that tells all names apart
         return self.db.choose_column(field, key, compact=self._compact)
@@ -280,11 +261,9 @@ class TableFitter(SinkPart):
             if old is None:
                 changes += [column] if column.native else []
             elif db.fold_case(column.name) not in fixed and not column.name.startswith("_collect_"):
-                stays = partial or column.name in plan.key or column.name in table.primary_key
-                new = replace(column, nullable=old.nullable if stays else column.nullable)
-                if not self._context.legacy:
-                    is_key = column.name in plan.key or column.name in table.primary_key
-                    new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)
+                is_key = column.name in plan.key or column.name in table.primary_key
+                new = replace(column, nullable=old.nullable if partial or is_key else column.nullable)
+                new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)
                 changes += (
                     [new] if (new.type, new.native, new.nullable) != (old.value_type, old.native, old.nullable) else []
                 )

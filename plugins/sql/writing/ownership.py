@@ -14,7 +14,7 @@ from collect_node.plugin import Field, Permanent
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
-from plugins.sql.writing.state import DELETED_AT, SHARD_COLUMN, STREAM_PLACEHOLDER, TABLES, TARGETS
+from plugins.sql.writing.state import DELETED_AT, STREAM_PLACEHOLDER
 from plugins.tables.sites import name_sites_owner
 
 CLAIMS_TABLE = "_collect_owned"
@@ -25,7 +25,7 @@ class TableClaim(enum.StrEnum):
     """What a task has done to a table."""
 
     OPENED = "opened"
-    """It has named the table as a destination. Version 1.0.0 stored no claims, so its tables lack this one."""
+    """It has named the table as a destination."""
     JOINED = "joined"
     """It has begun to upsert into a table that already had rows."""
     PUBLISHED = "published"
@@ -44,7 +44,7 @@ class TableClaim(enum.StrEnum):
 
 @dataclasses.dataclass(eq=False)
 class TableOwnership(SinkPart):
-    """The claims of one task. Call `load_claims` first."""
+    """The claims of one task. Call `refresh_claims` first."""
 
     task: str
     _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
@@ -65,16 +65,6 @@ class TableOwnership(SinkPart):
             await db.execute(create + db.table_options)
         except Permanent:  # another shard may have done so at the same moment
             await db.execute(create + db.table_options)
-
-    async def load_claims(self) -> None:
-        """Read the claims, and adopt the tables that version 1.0.0 has written."""
-        tables = await self.state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
-        await self.refresh_claims()
-        if unclaimed := [row for row in tables if not self.has_claim(row[0], TableClaim.OPENED)]:
-            async with self.db.transaction():
-                for name, staging in unclaimed:
-                    await self._adopt_legacy_table(name, staging)
-            await self.refresh_claims()
 
     async def refresh_claims(self, only: str = "") -> None:
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
@@ -204,18 +194,8 @@ class TableOwnership(SinkPart):
         first = next(iter(await self.schemas.describe_columns(name)), None)
         return first is not None and first not in await self.find_fixed_columns(name)
 
-    async def _adopt_legacy_table(self, name: str, staging: str) -> None:
-        """Add the claims for a table of version 1.0.0, which widened any column."""
-        if (table := await self.schemas.describe_table(name)) is not None:
-            await self.add_claim(name, TableClaim.CREATED, table.columns)
-        if staging and (staged := await self.schemas.describe_table(staging)) is not None:
-            await self.add_claim(name, TableClaim.WROTE, {*staged.columns} - {SHARD_COLUMN})
-        if any(published for (published,) in await self.state.select_rows(TARGETS, "published")):
-            await self.add_claim(name, TableClaim.PUBLISHED)
-        await self.add_claim(name, TableClaim.OPENED)
-
 
 def _has_narrow_type(column: Column) -> bool:
-    """Tell whether the type is narrower than those that version 1.0.0 created, such as `smallint` or `varchar(20)`."""
+    """Tell whether the type is narrower than the sink's general types, such as `smallint` or `varchar(20)`."""
     stored = column.value_type
     return stored.length is not None or (stored.kind in INTEGER_RANGES and stored.kind != "int64")

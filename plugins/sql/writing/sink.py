@@ -37,12 +37,11 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
-from collect_node.plugin.types import TYPE_WORDS
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import Database
 from plugins.sql.url import load_dialects
-from plugins.sql.writing.fitting import parse_column_type
 from plugins.sql.writing.group_commit import commit_in_group
 from plugins.sql.writing.mirror import Mirror
 from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
@@ -104,7 +103,6 @@ class SqlSinkOptions(SqlTableOptions):
             "a source of changes reports them.",
             "delete",
         ),
-        formerly("gone", soft_delete="mark"),
     ] = "keep"
 
     def __post_init__(self) -> None:
@@ -116,7 +114,7 @@ class SqlSinkOptions(SqlTableOptions):
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
         for word in self.types.values():
             try:
-                parse_column_type(word)
+                parse_type(word)
             except ValueError:
                 raise InvalidOption("types", f"has no type {word!r}", allowed=TYPE_WORDS) from None
 
@@ -151,7 +149,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     @staticmethod
     def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
         if field.name in options.types:
-            field = Field(field.name, parse_column_type(options.types[field.name]), field.nullable)
+            field = Field(field.name, parse_type(options.types[field.name]), field.nullable)
         choose = options.parsed_url.dialect.choose_column
         return choose(field) if choose else None
 
@@ -484,7 +482,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
         async with db.combine_statements():
             await self._load_history(db)
-            await self._ownership.load_claims()
+            await self._ownership.refresh_claims()
 
     async def _load_history(self, db: Database) -> None:
         async with db.combine_statements():

@@ -22,7 +22,6 @@ from plugins.sql.writing.state import (
     COUNTS,
     IDENTITIES,
     POSITIONS,
-    PUBLISHED,
     SHARD_COLUMN,
     STAGED,
     TABLES,
@@ -73,21 +72,13 @@ class SqlVerifier(SinkPart):
                     return await self._describe_problem(
                         name, f"has {format_count(rows, 'row')}, but had at least {expected:,}"
                     )
-            return "" if counts else await self._verify_uncounted_tables()
+            return ""
 
     async def has_other_count(self, name: str) -> bool:
         """Check whether the table has more or fewer rows than at the last publish."""
         return any(
             [await self._count_rows(name) != rows for (rows,) in await self.state.select_rows(COUNTS, "min_rows")]
         )
-
-    async def _verify_uncounted_tables(self) -> str:
-        """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
-        names = await self.state.list_tables()
-        shards = await self.state.select_rows(POSITIONS, "records", published=PUBLISHED)
-        if len(names) == 1 and any(records for (records,) in shards):
-            return await self._describe_problem(names[0], "")
-        return ""
 
     async def _describe_problem(self, name: str, problem: str) -> str:
         problem = problem if await self.schemas.describe_table(name) else "does not exist"

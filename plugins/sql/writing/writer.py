@@ -342,7 +342,7 @@ class ShardWriter(SinkPart):
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
         await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
-        constrained = self.context.mode != "append" and not (self.schemas.context.legacy or self.context.mixes_streams)
+        constrained = self.context.mode != "append" and not self.context.mixes_streams
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
         key = key if {*key} <= names else ()
         if key and not self.context.key and not isinstance(records, Columns):

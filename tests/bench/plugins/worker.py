@@ -106,9 +106,7 @@ class InProcessWorker:
 
     def _load_plugins(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobPlugins:
         key = JobKey(run.task, "2026-01-01T00:00:00Z", kind, shard)
-        return JobPlugins(
-            Job(key=key, tenant="default", spec=run.spec, token=(1, "node", 1), legacy=False, **fields), self._host
-        )
+        return JobPlugins(Job(key=key, tenant="default", spec=run.spec, token=(1, "node", 1), **fields), self._host)
 
     async def _run_job(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobReport:
         reports: list[JobReport] = []

@@ -44,7 +44,7 @@ def job(
     )
     key = JobKey("task", "run", kind, {"shard": "part-0", "solo": "0"}.get(kind, ""))
     defaults: dict[str, Any] = {"key": key, "tenant": "default", "token": (1, "node", 1)}
-    return Job(spec=msgspec.json.encode(task_spec), **{"legacy": False, **defaults, **fields})
+    return Job(spec=msgspec.json.encode(task_spec), **(defaults | fields))
 
 
 class JobHarness:

@@ -317,45 +317,29 @@ async def test_a_run_takes_the_catalog_that_was_read_just_before(
 
 
 @pytest.mark.parametrize(
-    ("part", "expected", "legacy"),
+    ("part", "expected"),
     [
-        ({"type": ["null", "integer"]}, "int64", "int64"),
-        ({"type": "number", "airbyte_type": "integer"}, "int64", "float64"),
-        ({"type": "number", "multipleOf": 0.01}, "decimal(21,2)", "float64"),
-        ({"type": "number", "multipleOf": 1e-38}, "decimal", "float64"),
-        ({"type": ["string", "number"], "format": "singer.decimal"}, "decimal", None),
-        (
-            {"type": "string", "format": "date-time", "airbyte_type": "timestamp_without_timezone"},
-            "datetime",
-            "timestamp",
-        ),
-        ({"type": "string", "format": "time", "airbyte_type": "time_with_timezone"}, "text", "text"),
-        ({"type": "string", "contentEncoding": "base64"}, "binary", "text"),
-        ({"type": "integer", "format": "date-time"}, "int64", "int64"),
-        ({"type": ["integer", "number"]}, "float64", None),
-        ({"type": ["integer", "string"]}, "json", None),
-        ({"anyOf": [{"type": "string", "format": "uuid"}, {"type": "null"}]}, "uuid", None),
-        ({"anyOf": [{"type": "string", "format": "date-time"}, {"type": ["string", "null"]}]}, "text", None),
-        ({"type": "array", "items": {"type": "integer"}}, "json", "json"),
-        ({}, None, None),
-        (True, None, None),
+        ({"type": ["null", "integer"]}, "int64"),
+        ({"type": "number", "airbyte_type": "integer"}, "int64"),
+        ({"type": "number", "multipleOf": 0.01}, "decimal(21,2)"),
+        ({"type": "number", "multipleOf": 1e-38}, "decimal"),
+        ({"type": ["string", "number"], "format": "singer.decimal"}, "decimal"),
+        ({"type": "string", "format": "date-time", "airbyte_type": "timestamp_without_timezone"}, "datetime"),
+        ({"type": "string", "format": "time", "airbyte_type": "time_with_timezone"}, "text"),
+        ({"type": "string", "contentEncoding": "base64"}, "binary"),
+        ({"type": "integer", "format": "date-time"}, "int64"),
+        ({"type": ["integer", "number"]}, "float64"),
+        ({"type": ["integer", "string"]}, "json"),
+        ({"anyOf": [{"type": "string", "format": "uuid"}, {"type": "null"}]}, "uuid"),
+        ({"anyOf": [{"type": "string", "format": "date-time"}, {"type": ["string", "null"]}]}, "text"),
+        ({"type": "array", "items": {"type": "integer"}}, "json"),
+        ({}, None),
+        (True, None),
     ],
 )
-def test_a_json_schema_gives_types(part: Any, expected: str | None, legacy: str | None) -> None:
-    for is_legacy, name in ((False, expected), (True, legacy)):
-        fields = parse_json_schema({"properties": {"a": part}}, (), legacy=is_legacy).fields
-        assert [str(field.type) for field in fields] == [name] * bool(name)
-
-
-async def test_a_legacy_task_keeps_null_for_nan_but_counts_it(bridge: Bridge) -> None:
-    changed: list[Any] = []
-    bridge.context = msgspec.structs.replace(
-        bridge.context, legacy=True, count_changed_values=lambda *change: changed.append(change)
-    )
-    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, config={"print": ['{"id": NaN}']}))) == [
-        None
-    ]
-    assert changed == [("it", "NaN or infinity was stored as null", 1)]
+def test_a_json_schema_gives_types(part: Any, expected: str | None) -> None:
+    fields = parse_json_schema({"properties": {"a": part}}, ()).fields
+    assert [str(field.type) for field in fields] == [expected] * bool(expected)
 
 
 async def test_one_stream_of_a_tap_selects_its_parent_and_keeps_only_its_own_records(bridge: Bridge) -> None:

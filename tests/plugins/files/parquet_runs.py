@@ -28,13 +28,11 @@ def query_duckdb(query: str) -> list[Any]:
         return database.execute(query).fetchall()
 
 
-async def read_batches(
-    file: Path, *, base: Path | None = None, columns: bool = True, legacy: bool = False, **request: Any
-) -> list[Batch]:
+async def read_batches(file: Path, *, base: Path | None = None, columns: bool = True, **request: Any) -> list[Batch]:
     source, wanted = ParquetSource(), make_request(**request)
     base = base or file.parent
     context = make_context(ParquetSource.Options(path=str(file.relative_to(base))), roots=FolderRoots(base))
-    await source.initialize(msgspec.structs.replace(context, legacy=legacy))
+    await source.initialize(context)
     shards = [CollectContext(request=wanted, shard=plan, accepts_columns=columns) for plan in await source.plan(wanted)]
     return [batch for shard in shards async for batch in source.collect(shard)]
 
@@ -45,7 +43,6 @@ class ParquetTask:
 
     base: Path
     options: dict[str, Any] = dataclasses.field(default_factory=dict)
-    legacy: bool = False
     refused: list[str] = dataclasses.field(default_factory=list)
     changes: list[str] = dataclasses.field(default_factory=list)
     changed_values: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
@@ -76,7 +73,6 @@ class ParquetTask:
         sink = ParquetSink()
         context = msgspec.structs.replace(
             make_context(ParquetSink.Options(**{"path": "out", **self.options}), roots=FolderRoots(self.base)),
-            legacy=self.legacy,
             report_schema_change=self.changes.append,
             count_changed_values=lambda name, reason, count: self.changed_values.update({(name, reason): count}),
         )

@@ -35,10 +35,10 @@ R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:0
 ROWS = make_records(30)
 
 
-async def make_sink(base: Path, kind: Any = JsonlSink, *, legacy: bool = False, **options: Any) -> Any:
+async def make_sink(base: Path, kind: Any = JsonlSink, **options: Any) -> Any:
     sink = kind()
     chosen = kind.Options(**{"path": "out", **options})
-    await sink.initialize(replace(make_context(chosen, roots=FolderRoots(base)), legacy=legacy))
+    await sink.initialize(make_context(chosen, roots=FolderRoots(base)))
     return sink
 
 

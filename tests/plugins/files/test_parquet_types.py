@@ -16,8 +16,6 @@ from hypothesis import strategies as st
 
 from collect_node.plugin import Columns, Erasure, Field, JsonText, Permanent, Range, Schema, Since, Type, arrow
 from collect_node.plugin.types import build_schema
-from collect_node.plugin.values import to_json_value
-from plugins.files.formats.parquet_columns import format_columns, parse_columns
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb, read_batches
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
 from tests.plugins.sample_data import DATA, needs_data, shared
@@ -296,52 +294,6 @@ async def test_an_empty_table_is_a_readable_file(tmp_path: Path) -> None:
     task = ParquetTask(tmp_path)
     await task.run([make_batch([], build_schema(id="int32", price="decimal(10,2)"))])
     assert [describe_file(file) for file in task.list_files()] == [[("id", "INTEGER"), ("price", "DECIMAL(10,2)")]]
-
-
-async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> None:
-    task = ParquetTask(tmp_path, legacy=True)
-    schema = build_schema(id="int32", price="decimal(10,2)", data="binary", more="json", day="date")
-    record = {"id": 1, "price": Decimal("0.10"), "data": b"\0", "more": JsonText("[1]"), "day": dt.date(2024, 1, 31)}
-    await task.run([make_batch([{"id": 1, "price": 0.1, "data": "AA==", "more": [1], "day": "2024-01-31"}], schema)])
-    await task.run([make_batch([to_json_value(record)], schema)])
-    assert task.select("*") == [(1, 0.1, "AA==", "[1]", dt.date(2024, 1, 31))] * 2
-    assert not task.changes
-
-
-async def test_the_tables_of_a_legacy_folder_keep_their_own_columns(tmp_path: Path) -> None:
-    task = ParquetTask(tmp_path, legacy=True)
-    await task.run([make_batch([{"id": 1, "day": "2024-01-31"}], build_schema(id="int32", day="date"))])
-    await task.run([make_batch([{"id": "a", "end": "infinity"}], build_schema(id="text", end="date", never="int32"))])
-    assert [[column[:2] for column in describe_file(file)] for file in task.list_files()] == [
-        [("id", "BIGINT"), ("day", "DATE")],
-        [("id", "VARCHAR"), ("end", "VARCHAR")],
-    ]
-
-
-@pytest.mark.parametrize(("path", "expected"), [("out", ["VARCHAR", "DOUBLE"]), ("out/x.parquet", ["DOUBLE"])])
-async def test_a_legacy_column_without_values_does_not_stay_text(
-    tmp_path: Path, path: str, expected: list[str]
-) -> None:
-    task = ParquetTask(tmp_path, {"path": path}, legacy=True)
-    await task.run([make_batch([{"v": None}])])
-    await task.run([make_batch([{"v": 0.5}])])
-    visible = [file for file in task.list_files() if file.parent.name == "out"]
-    assert [describe_file(file)[0][1] for file in visible] == expected
-
-
-async def test_a_legacy_task_stores_a_float32_as_it_is_printed(tmp_path: Path) -> None:
-    task = ParquetTask(tmp_path, legacy=True)
-    await task.run([make_batch([{"v": 1.1}], build_schema(v="float32"))])
-    assert task.select("v") == [(1.1,)]
-
-
-def test_the_columns_of_version_1_are_read_and_written_in_its_words() -> None:
-    words = ("string", "int64", "double", "bool", "date32", "timestamp", "timestamp[us]", "decimal 9")
-    columns = [f"{word}\tc\t{number}" for number, word in enumerate(words)]
-    fields = parse_columns(columns).schema.fields
-    kinds = "text int64 float64 boolean date timestamp datetime decimal(38,9)"
-    assert " ".join(str(field.type) for field in fields) == kinds
-    assert format_columns(fields, ()) == columns
 
 
 @pytest.mark.parametrize(

@@ -174,15 +174,6 @@ async def test_rare_types_are_converted_inside_structs_too(tmp_path: Path) -> No
     assert await read_parquet(tmp_path / "x.parquet") == [{**expected, "nested": expected}]
 
 
-async def test_a_legacy_task_gets_null_for_nan_and_json_as_text(tmp_path: Path) -> None:
-    table = pa.table({"v": [[math.inf, None], [1.0, math.nan]], "j": pa.array(["{}", None], pa.json_())})
-    pq.write_table(table, tmp_path / "x.parquet")
-    (batch,) = await read_batches(tmp_path / "x.parquet", columns=False, legacy=True)
-    assert batch.records == [{"v": [None, None], "j": "{}"}, {"v": [1.0, None], "j": None}]
-    assert [(drop.count, drop.example) for drop in batch.dropped] == [(2, "v")]
-    assert not batch.schema.fields
-
-
 def write_with_total(file: Path, total: int) -> None:
     """A file of 3 rows whose footer counts `total`. In Thrift, the list of row groups follows that number."""
     pq.write_table(pa.table({"id": [1, 2, 3]}), file)

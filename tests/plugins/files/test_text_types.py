@@ -13,7 +13,6 @@ from typing import Any
 import bson
 import duckdb
 import pytest
-from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, InvalidOption, Schema, build_schema
 from collect_node.plugin.testing import FolderRoots, make_context
@@ -32,10 +31,10 @@ async def copy_csv(folder: Path, text: str, sink_types: dict[str, str] | None = 
     return await copy_to_parquet(CsvSource, CsvSource.Options(path="x.csv", **options), folder, types=sink_types or {})
 
 
-async def collect_batches(folder: Path, *, legacy: bool = False, **options: Any) -> list[Batch]:
+async def collect_batches(folder: Path, **options: Any) -> list[Batch]:
     source = CsvSource()
     context = make_context(CsvSource.Options(path="x.csv", **options), roots=FolderRoots(folder))
-    await source.initialize(replace(context, legacy=legacy))
+    await source.initialize(context)
     [plan] = await source.plan(make_request())
     shard = CollectContext(request=make_request(schema=source.schema), shard=plan)
     return [batch async for batch in source.collect(shard)]
@@ -92,7 +91,7 @@ async def test_markers_become_null_except_in_text_columns(tmp_path: Path, repeat
 async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("n,land\n1,DE\nNA,NA\n,\n")
     [batch] = await collect_batches(tmp_path)
-    encoder = DocumentEncoder(batch.schema, batch.records, {}, legacy=False)
+    encoder = DocumentEncoder(batch.schema, batch.records, {})
     documents = [bson.decode(encoder.encode_record(record)) for record in batch.records]
     assert documents == [{"n": 1, "land": "DE"}, {"n": None, "land": "NA"}, {"n": None, "land": ""}]
     assert encoder.changed == {("n", "the text NA was stored as null"): 1}
@@ -104,7 +103,7 @@ async def test_a_code_outside_the_sample_does_not_become_a_number(tmp_path: Path
     text = f"n,other\n{rows}{code},x\n1e+05,x\n{rows * 20}"
     copy = await copy_csv(tmp_path, text)
     assert ({row["n"] for row in copy.rows}, [kind for kind, _ in copy.letters]) == ({1, 100_000}, ["type"])
-    encoder = DocumentEncoder((await collect_batches(tmp_path))[0].schema, [{"n": code}], {}, legacy=False)
+    encoder = DocumentEncoder((await collect_batches(tmp_path))[0].schema, [{"n": code}], {})
     assert bson.decode(encoder.encode_record({"n": code})) == {"n": code}
 
 
@@ -140,11 +139,10 @@ async def test_large_files_are_split_between_records(tmp_path: Path, monkeypatch
     assert ([row["a"] for row in copy.rows], len(copy.ends), copy.letters) == (list(range(30_000)), 7, {})
 
 
-async def test_records_keep_their_text_and_old_tasks_get_no_types(tmp_path: Path) -> None:
+async def test_records_keep_their_text(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("n,day\n1.50,2024-01-31\nNA,2024-01-31T10:00:00\n")
-    [new], [old] = [await collect_batches(tmp_path, legacy=legacy, types={"day": "date"}) for legacy in (False, True)]
-    assert old.records == [{"n": "1.50", "day": "2024-01-31"}, {"n": "NA", "day": "2024-01-31"}]
-    assert (old.schema, new.records) == (Schema(), old.records[:1])
+    [new] = await collect_batches(tmp_path, types={"day": "date"})
+    assert new.records == [{"n": "1.50", "day": "2024-01-31"}]
     assert new.schema.fields[1:] == build_schema(day="date").fields
     assert "has a time of day" in new.rejected[0].reason
 

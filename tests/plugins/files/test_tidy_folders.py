@@ -131,8 +131,7 @@ class Task:
         listed = read_manifest(self.base / folder)
         assert (listed["records"], len(listed["parts"])) == (len(ids), report["parts"])
         assert [name for name in self.list_files() if name.endswith(".tmp")] == []
-        if not self.options.get("legacy"):
-            assert [name for name in self.list_files() if "_commits/run" in name] == []
+        assert [name for name in self.list_files() if "_commits/run" in name] == []
 
 
 DATABASE = duckdb.connect(config={"threads": 1})
@@ -360,29 +359,6 @@ async def test_old_runs_are_exported_and_erased(tmp_path: Path) -> None:
     assert [json.loads(line)["id"] for line in data.splitlines()] == list(range(3, 13))
 
 
-@pytest.mark.usefixtures("_small_pages")
-async def test_a_legacy_task_keeps_its_layout(tmp_path: Path) -> None:
-    task = Task(tmp_path, legacy=True)
-    for number in range(6):
-        await task.run(number, range(4 * number, 4 * number + 4))
-        if number == 3:  # this is all that version 1.0.0 writes
-            shutil.rmtree(task.path / "_commits/@log")
-            old = {name: (tmp_path / name).stat().st_ino for name in task.list_visible_files()}
-    files = task.list_files()
-    await task.run(6, [])
-    assert len(task.list_files()) == len(files)
-    names = [f"{name_run(number)}~0~{start}.jsonl" for number in range(6) for start in ("start", f"{2:020d}")]
-    assert [part["file"] for part in json.loads((task.path / "_manifest.json").read_bytes())["parts"]] == names
-    assert len(list(task.path.glob("_commits/*/@published=*"))) == 6
-    assert all((tmp_path / name).stat().st_ino == inode for name, inode in old.items())
-    assert await task.erase(0, 1, 2) == 3
-    shutil.rmtree(task.path / "_commits/@log")
-    task.check(range(3, 24))
-    task.options["legacy"] = False
-    await task.run(7, [], generation=1)
-    assert task.list_visible_files() == []
-
-
 # ---- faults
 
 SCENARIOS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
@@ -390,7 +366,6 @@ SCENARIOS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "replace": ({"partition": ["group"]}, {"replaces": True}),
     "compact": ({"compact": True}, {}),
     "one file": ({"path": "all.jsonl"}, {}),
-    "legacy": ({"legacy": True}, {}),
 }
 
 
@@ -482,7 +457,7 @@ async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: P
     assert at > 10
 
 
-@pytest.mark.parametrize("scenario", ["compact", "legacy"])
+@pytest.mark.parametrize("scenario", ["compact", "append"])
 async def test_a_run_may_be_published_at_any_change_of_an_erasure(tmp_path: Path, scenario: str) -> None:
     for at in itertools.count():
         task, _ = await prepare_run(tmp_path / str(at), None, scenario)
@@ -503,7 +478,7 @@ async def test_a_run_may_be_published_at_any_change_of_an_erasure(tmp_path: Path
 
 
 @pytest.mark.usefixtures("_small_pages")
-@pytest.mark.parametrize("scenario", ["append", "compact", "one file", "legacy"])
+@pytest.mark.parametrize("scenario", ["append", "compact", "one file"])
 async def test_nodes_that_race_store_each_record_once(tmp_path: Path, scenario: str) -> None:
     """Three nodes carry out the same runs at once, in threads, while a fourth erases."""
     task, chance = Task(tmp_path, **SCENARIOS[scenario][0]), random.Random(1)

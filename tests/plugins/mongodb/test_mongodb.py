@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import datetime as dt
 import functools
-import json
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -435,19 +434,6 @@ async def test_a_collection_that_was_dropped_and_is_back_is_loaded_again(mongodb
             one for batch in await read_changes(f"{mongodb}/dropped", Since("", last.end)) for one in batch.records
         ]
         assert (records[0]["_change"], records[-1]["_change"], records[-1]["_id"]) == ("reload", "read", 1)
-
-
-@pytest.mark.parametrize("loading", [False, True])
-async def test_a_position_of_version_1_0_continues(mongodb: str, loading: bool) -> None:
-    with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
-        rows = client[f"upgraded{loading}"].rows
-        rows.insert_many([{"_id": 0}, {"_id": 1}])
-        with rows.watch() as stream:
-            position = json.dumps({"token": stream.resume_token, **({"after": 0} if loading else {})})
-        rows.update_one({"_id": 0}, {"$set": {"a": 1}})
-        batches = await read_changes(f"{mongodb}/{rows.database.name}", Since("", position))
-        found = {(record["_id"], record["_change"]) for batch in batches for record in batch.records}
-        assert found == {(0, "update"), *([(1, "read")] if loading else [])}
 
 
 @pytest.mark.slow

@@ -109,15 +109,6 @@ async def test_a_load_resumes_at_each_checkpoint(mysql: ScratchDatabase) -> None
         assert sorted(record["id"] for record in strip_change_times(resumed)) == [*range(1, 2501)]
 
 
-async def test_a_position_of_version_1_continues(mysql: ScratchDatabase) -> None:
-    mysql.run("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t VALUES (1)")
-    [status] = mysql.fetch_rows("SHOW MASTER STATUS")
-    stored = {"file": status["File"], "at": status["Position"]}
-    mysql.run("INSERT INTO t VALUES (2), (3)")
-    for more, expected in (({}, [2, 3]), ({"rows": 1}, [3]), ({"copying": True, "after": [1]}, [2, 3, 1, 2, 3])):
-        assert [record["id"] for record in strip_change_times(await read_changes(mysql, stored | more))] == expected
-
-
 async def test_what_cannot_be_followed_is_refused(mysql: ScratchDatabase) -> None:
     mysql.run("CREATE TABLE t (id int) ENGINE = MyISAM")
     with pytest.raises(Permanent, match=r"it has no key; run `ALTER TABLE .* ADD PRIMARY KEY"):

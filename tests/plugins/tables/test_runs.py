@@ -1,4 +1,4 @@
-"""`runs` decides as each sink of 1.0.0 did. The functions `decide_as_...` are copies of those decisions."""
+"""`runs` agrees with the functions `decide_as_...`, which state the decision of each sink."""
 
 import itertools
 from typing import Any

@@ -39,9 +39,9 @@ TEXTS = (
 CONDITIONS = ('a = ""', 'a != ""', "a > 0", "a = 1", "b >= 2000-01-01", "b = true", 'b < "m"', "a.a = 1", "absent = 1")
 
 
-def apply_typed(options: dict[str, Any], schema: Schema, records: Any, *, legacy: bool = False) -> Batch:
+def apply_typed(options: dict[str, Any], schema: Schema, records: Any) -> Batch:
     transform = FieldsTransform()
-    asyncio.run(transform.initialize(replace(make_context(FieldsOptions(**options)), legacy=legacy)))
+    asyncio.run(transform.initialize(make_context(FieldsOptions(**options))))
     return transform.apply(Batch("", records, None, 1, schema=schema))
 
 

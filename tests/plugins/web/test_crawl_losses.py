@@ -7,7 +7,6 @@ import pytest
 
 from collect_node.plugin import CollectError, Permanent
 from plugins.web.crawl import CrawlSource
-from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
 from plugins.web.page import extract_html_page
 from tests.plugins.web.test_web import Site, make_links, site
 
@@ -104,19 +103,10 @@ async def test_a_site_may_change(shop: Site, change: dict[str, Any], count: int)
     assert len(await shop.crawl_and_publish()) == count
 
 
-@pytest.fixture(params=["edited", "upgraded"])
-async def shop_without_notes(shop: Site, request: pytest.FixtureRequest) -> Site:
-    """The task has changed since the crawl, or the crawl was made by version 1.0.0, which stored only URLs."""
+@pytest.fixture
+async def shop_without_notes(shop: Site) -> Site:
+    """The task has changed since the crawl."""
     shop.notes = {}
-    if request.param == "upgraded":
-        assert shop.replaced is not None
-        ((key, position),) = shop.replaced.items()
-        crawled, old = Frontier(shop.cache), Frontier(shop.cache)
-        await crawled.restore_position(position)
-        for url, result in crawled.results.items():
-            if result.kind in RECORDED_KINDS:
-                old.set_result(url, CrawlResult("page"))
-        shop.replaced = {key: await old.save_position()}
     return shop
 
 

@@ -62,7 +62,7 @@ const describeCron = (cron, timezone) => {
 };
 
 // A stored spec has the option's former name.
-const isContinuous = ({ source }) => (source.idle_timeout ?? source.idle) === 'never';
+const isContinuous = ({ source }) => source.idle_timeout === 'never';
 
 /** Whether a continuous task is running. That run never ends, so it counts instead of the last one that has ended. */
 export const isStreaming = (task) => task.state === 'running' && isContinuous(task.spec);

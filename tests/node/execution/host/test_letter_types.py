@@ -20,4 +20,4 @@ def test_a_replayed_document_is_the_same_bson() -> None:
     letters.add(Batch("s", [], None, 1), ("sink", 1, 0), code="", reason="", record=bson.decode(data, TYPED_OPTIONS))
     (letter,) = letters.uncommitted
     record, _ = restore_types(msgspec.json.decode(msgspec.json.encode(letter.record)), letter.types)
-    assert DocumentEncoder(Schema(), [record], {}, legacy=False).encode_record(record) == data
+    assert DocumentEncoder(Schema(), [record], {}).encode_record(record) == data

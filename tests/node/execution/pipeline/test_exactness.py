@@ -92,7 +92,6 @@ class CsvCopyHarness:
             limits=Limits(batch_records=batch),
         )
         key = JobKey("task", "run", kind, plan.key if plan else "")
-        fields.setdefault("legacy", False)
         return Job(key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields)
 
     async def run(self, job: Job) -> JobReport:

@@ -14,7 +14,7 @@ from node.services.alerts.settings import SETTINGS
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
 
-STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle": "never"}, "mode": "incremental"}
+STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle_timeout": "never"}, "mode": "incremental"}
 MINUTES = range(1, 9)
 """Long enough for a run to stall, and then the queue behind it."""
 

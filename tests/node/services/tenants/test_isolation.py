@@ -76,7 +76,7 @@ async def test_a_tenant_does_not_get_the_sign_in_of_another(node: RunningNode, o
         test_utils.RawTestServer(answer, host="127.0.0.2") as api,
         AsyncClient([node.url], await create_tenant(owner, "sly", networks=["127.0.0.2"])) as client,
     ):
-        auth = {"type": "login", "url": str(login.make_url("/")), "take": "token"}
+        auth = {"type": "login", "url": str(login.make_url("/")), "token_path": "token"}
         spec = {
             "source": {"plugin": "http", "url": str(api.make_url("/")), "auth": auth},
             "sink": {"plugin": "discard"},

@@ -39,7 +39,7 @@ async def test_worker_token_robots_and_connection_are_ready_before_a_run(
         await wait_until_ready(app)
         async with serve_api() as login, serve_api() as api, serve_api() as site, AsyncClient([app.url]) as client:
             login.handler = api.handler = site.handler = handle_request
-            auth = {"type": "login", "url": login.build_url("/login"), "take": "token"}
+            auth = {"type": "login", "url": login.build_url("/login"), "token_path": "token"}
             sources = {
                 "api": {"plugin": "http", "url": api.build_url(), "auth": auth},
                 "site": {"plugin": "crawl", "urls": [site.build_url("/")]},

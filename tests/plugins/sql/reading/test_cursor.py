@@ -133,15 +133,6 @@ async def test_a_late_row_that_repeats_a_key_is_reported(task: IncrementalTask) 
     assert len(task.alerts) == 1
 
 
-async def test_the_source_state_of_version_1_0_0_is_understood(task: IncrementalTask) -> None:
-    task.run(
-        "CREATE TABLE t (id int PRIMARY KEY, at int)",
-        f"{INSERT} (1, 5), (2, 5), (3, 5), (4, NULL), (5, NULL)",
-    )
-    task.cursor, task.notes = 5, {"t": [5, [[1, 2]], [[4, 4]]]}
-    assert await task.collect() == [3, 5]
-
-
 @pytest.mark.parametrize("keyed", [True, False])
 async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: IncrementalTask, keyed: bool) -> None:
     task.keyed = keyed

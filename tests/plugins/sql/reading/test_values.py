@@ -98,11 +98,11 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def read_batches(
-    session: Session, folder: Path, options: dict[str, Any], *, columns: bool, legacy: bool = False, **request: Any
+    session: Session, folder: Path, options: dict[str, Any], *, columns: bool, **request: Any
 ) -> list[Batch]:
     source, asked = SqlSource(), replace(make_request(), **request)
     context = make_context(SqlSource.Options(url=session.url, **options), roots=FolderRoots(folder))
-    await source.initialize(replace(context, legacy=legacy))
+    await source.initialize(context)
     try:
         plans, asked = await source.plan(asked), replace(asked, schema=source.schema)
         contexts = [CollectContext(request=asked, shard=at, batch_records=4, accepts_columns=columns) for at in plans]
@@ -322,16 +322,6 @@ async def test_odd_values_are_exact(request: pytest.FixtureRequest, server: str,
                 (type(None), None),
             ]
             assert store_batches([as_rows]) == store_batches([as_columns]), native
-
-
-@pytest.mark.slow
-async def test_a_legacy_task_keeps_its_values(request: pytest.FixtureRequest) -> None:
-    with open_session(request, "postgresql", Path()) as session:
-        session.run("CREATE TABLE t (id int PRIMARY KEY, j jsonb, f float8[], d date, m money, u uuid)")
-        session.run("INSERT INTO t VALUES (1, 'null', '{1.5}', '0044-03-15 BC', 1, NULL)")
-        [batch] = await read_batches(session, Path(), {"table": "t"}, columns=False, legacy=True)
-    assert batch.records == [{"id": 1, "j": None, "f": ["1.5"], "d": "0044-03-15 BC", "m": "$1.00", "u": None}]
-    assert [str(field.type) for field in batch.schema.fields] == ["int64", "json", "json", "date", "text", "text"]
 
 
 @pytest.mark.parametrize("server", ["postgresql", "mariadb"])

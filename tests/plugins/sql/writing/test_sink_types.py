@@ -47,7 +47,7 @@ class Loader:
     def __init__(self, warehouse: Warehouse) -> None:
         self.warehouse, self.server, self.run_sql = warehouse, warehouse.server, warehouse.execute_script
         self.told: list[str] = []
-        self.legacy, self.generation, self.runs, self.table = False, 0, 0, "t"
+        self.generation, self.runs, self.table = 0, 0, "t"
 
     async def open_sink(self, shard: str = "0", **context: Any) -> SqlSink:
         async def alert(text: str, *, critical: bool = False) -> None:
@@ -57,7 +57,6 @@ class Loader:
         await sink.initialize(
             replace(
                 make_context(options, roots=FolderRoots(self.warehouse.folder)),
-                legacy=self.legacy,
                 alert=alert,
                 report_schema_change=self.told.append,
                 count_changed_values=lambda *notice: self.told.append(str(notice)),
@@ -354,13 +353,6 @@ async def test_a_shard_follows_the_changes_of_another(db: Loader, mode: str) -> 
     await db.publish(slow, "a", "b")
     await asyncio.gather(slow.shutdown(), fast.shutdown())
     assert db.run_sql("SELECT id, n, more FROM t") == [(1, 1, None), (2, 0.5, True), (3, 3, None)]
-
-
-async def test_a_task_of_version_1_keeps_its_table(db: Loader) -> None:
-    await db.load([{"id": 1, "day": "2024-01-31"}], Schema())
-    before, db.legacy = db.read_columns(), True
-    assert await db.load([{"id": 1, "day": "2024-02-01"}] * 2, build_schema(("id",), id="int32", day="date")) == []
-    assert (db.read_columns(), db.run_sql("SELECT * FROM t")) == (before, [(1, "2024-02-01")] * 2)
 
 
 async def test_a_column_that_the_user_has_changed_is_left_alone(pg: Loader) -> None:

@@ -372,14 +372,6 @@ async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, on_delete: str
     assert db.execute_script(f"SELECT id FROM t WHERE {deleted}") == [(1,), (2,)]
 
 
-async def test_tables_of_version_1_are_adopted(db: Warehouse) -> None:
-    """That version wrote the same tables, except for the one with the claims."""
-    await db.load_batches({"a": make_rows(1, n=1), "b": make_rows(1)}, table="{stream}")
-    db.execute_script("DROP TABLE _collect_owned")
-    assert (await db.load_batches({"a": make_rows(2, n=0.5)}, table="{stream}")).error == ""
-    assert (db.execute_script("SELECT * FROM a"), db.execute_script("SELECT * FROM b")) == ([(2, 0.5)], [])
-
-
 async def test_sqlite_never_replaces_another_row(tmp_path: Path) -> None:
     db = Warehouse(tmp_path, "sqlite")
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, mail text UNIQUE ON CONFLICT REPLACE)")
