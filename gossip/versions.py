@@ -23,10 +23,9 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported. Protocol 3 adds typed
-streams: a task uses them if the mesh spoke it when the task was submitted or last reset. A node of 1.0.0 would run
-such a task differently, so once the whole mesh is upgraded, its nodes announce 3 as their oldest protocol.
+Protocol 4 is that of version 3.0.0. Nodes of earlier versions cannot enter a mesh: their join protocol is refused
+(`node.membership.join_server.VERSION`).
 """
 
-PROTOCOL = 3
-OLDEST_PROTOCOL = 2
+PROTOCOL = 4
+OLDEST_PROTOCOL = 4

@@ -15,10 +15,11 @@ from pathlib import Path
 
 from state.storage.durable import replace_file
 
-FORMAT = 3
-"""Format 3 may hold tasks with typed streams. Version 1.0.0 would write other output for them."""
-OLDEST_FORMAT = 2
-"""The format of version 1.0.0, and of a directory without a `format` file."""
+FORMAT = 4
+FORMAT_PROTOCOL = 4
+"""The protocol that came with `FORMAT`. A node whose directory has that format speaks no older protocol."""
+OLDEST_FORMAT = 4
+"""The oldest format that this version reads. A new directory starts with it, so that it can join an older mesh."""
 FORMAT_FILE = "format"
 _FORMAT = re.compile(r"format = (?P<format>[1-9][0-9]{0,3})\nversion = (?P<version>[^\n]{1,40})\n")
 RESERVED_BYTES = 32 << 20
@@ -27,6 +28,19 @@ RESERVED_BYTES = 32 << 20
 
 class CannotStart(Exception):
     """The node refuses to start. The message says why and what to do. Nothing was changed."""
+
+
+class OutdatedDirectory(CannotStart):
+    """The directory has a format that this version no longer reads. `version`: the one that last used it."""
+
+    def __init__(self, folder: Path, version: str) -> None:
+        super().__init__(
+            f"{folder} was last used by collect-node {version}, whose data this version cannot read. Nothing was "
+            f"changed: continue with {version}, or start with an empty --data-dir and submit the tasks again. On a "
+            f"site, let {version} deliver its backlog first"
+        )
+        self.folder = folder
+        self.version = version
 
 
 class DataDirectory:
@@ -38,6 +52,7 @@ class DataDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
+            require_directory_format(path)  # a refused directory keeps its permissions, and gets no lock file
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
             _make_folder_private(path)
             self._fd = os.open(path / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
@@ -122,7 +137,7 @@ def require_directory_format(folder: Path) -> int:
     if match is None:
         raise CannotStart(
             f"{path} does not say which format {folder} has: restore the file from a backup. Remove it only if no "
-            "later version of collect-node has ever used this folder"
+            "other version of collect-node has ever used this folder"
         )
     if int(match["format"]) > FORMAT:
         raise CannotStart(
@@ -130,9 +145,6 @@ def require_directory_format(folder: Path) -> int:
             f"version reads formats up to {FORMAT}. Nothing was changed: start {match['version']} or later, or "
             "restore the backup from before the upgrade"
         )
-    if match["version"] == "0.1.0":
-        raise CannotStart(
-            f"{folder} was last used by collect-node 0.1.0, which this version cannot read. Nothing was changed: "
-            "upgrade all nodes to 1.0.0 first"
-        )
-    return max(int(match["format"]), OLDEST_FORMAT)  # 1.0.0 writes `format = 1` until it has met its peers
+    if int(match["format"]) < OLDEST_FORMAT:
+        raise OutdatedDirectory(folder, match["version"])
+    return int(match["format"])

@@ -1,6 +1,7 @@
 """`make upgrade-test` and `make install-test`: the wheel of this tree, as an operator gets it.
 
-PREVIOUS names the revision to upgrade from. The default is the latest tag before this commit.
+PREVIOUS names the revision to upgrade from. The default is the latest tag of this major version before this
+commit. If there is none, this tree stands in for it, and is upgraded to a copy with the next protocol and format.
 """
 
 import asyncio
@@ -21,10 +22,9 @@ from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
+from tests.scenarios.versions import build_later_version
 from tests.wheel import SOURCE, run_command
 
-UNTAGGED = "06fa49cc"
-"""Version 1.0.0."""
 VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
 GROWING = {
     "name": "growing", "mode": "incremental", "incremental": {"field": "n"},
@@ -65,9 +65,24 @@ def install_wheel(source: Path, folder: Path) -> Path:
     return folder / "bin/collect-node"
 
 
-def unpack_previous_release(folder: Path) -> Path:
-    tags = run_command("git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE).split()
-    revision = os.environ.get("PREVIOUS") or next(iter(tags), UNTAGGED)
+def find_previous_release() -> str | None:
+    pattern = f"v{VERSION.partition('.')[0]}.*"
+    tags = run_command("git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", pattern, cwd=SOURCE)
+    return os.environ.get("PREVIOUS") or next(iter(tags.split()), None)
+
+
+def build_next_release(folder: Path) -> Path:
+    """Copy this tree, and raise its protocol and its directory format."""
+    tree = build_later_version(folder / "next")
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(SOURCE / name, tree)
+    files = tree / "node/files.py"
+    constants = re.compile(r"^(FORMAT|FORMAT_PROTOCOL) = (\d+)$", re.MULTILINE)
+    files.write_text(constants.sub(lambda match: f"{match[1]} = {int(match[2]) + 1}", files.read_text()))
+    return tree
+
+
+def unpack_release(revision: str, folder: Path) -> Path:
     run_command("git", "archive", "--output", folder / "previous.zip", revision, cwd=SOURCE)
     shutil.unpack_archive(folder / "previous.zip", folder / "previous")
     return folder / "previous"
@@ -117,7 +132,9 @@ async def check_old_node_cannot_join(mesh: Mesh, program: Path) -> None:
 def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     """The `collect-node` of the previous release, and that of this tree."""
     folder = tmp_path_factory.mktemp("programs")
-    return install_wheel(unpack_previous_release(folder), folder / "old"), install_wheel(SOURCE, folder / "new")
+    if revision := find_previous_release():
+        return install_wheel(unpack_release(revision, folder), folder / "old"), install_wheel(SOURCE, folder / "new")
+    return install_wheel(SOURCE, folder / "old"), install_wheel(build_next_release(folder), folder / "new")
 
 
 async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[Path, Path]) -> None:

@@ -9,6 +9,8 @@ MAX_HISTORY = 7 << 20
 """Bytes of one compressed history. It travels between nodes in one message."""
 MAX_HISTORIES = 50
 """In one request."""
+HISTORY_FORMAT = 1
+"""The encoding of `TaskHistory.facts`. Versions before 3.0.0 name none."""
 
 
 class DrillResult(msgspec.Struct, kw_only=True):
@@ -39,11 +41,12 @@ class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
 
     task: str
     facts: str
+    format: int = 0
 
     @classmethod
     def from_bytes(cls, task: str, compressed: bytes) -> Self:
         """Wrap the compressed history of the task with this id, so that it can be sent as JSON."""
-        return cls(task, base64.b64encode(compressed).decode())
+        return cls(task, base64.b64encode(compressed).decode(), HISTORY_FORMAT)
 
 
 class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):

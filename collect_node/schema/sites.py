@@ -16,6 +16,8 @@ DELIVERY_PATH = SITE_PATH + "deliveries"
 INSTANCE_HEADER = "X-Collect-Instance"
 """Identifies one start of a site's process, so that a clone is noticed: 8 to 64 random letters or digits."""
 MAX_PREVIOUS_INSTANCES = 64
+SITE_PROTOCOL = 1
+"""The version of what a site and the main mesh exchange. Versions before 3.0.0 name none."""
 
 
 class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -132,11 +134,13 @@ class EnrollRequest(msgspec.Struct, kw_only=True):
 
     - `name`, `secret`: from the token. The secret is in hexadecimal digits.
     - `verifier`: the hash of the credential that the site has generated and saved, in hexadecimal digits.
+    - `protocol`: the version of the site's requests. If it is too old, the token is not used up.
     """
 
     name: str
     secret: str
     verifier: str
+    protocol: int = 0
 
 
 class EnrollAnswer(msgspec.Struct, kw_only=True):

@@ -16,7 +16,10 @@ import msgspec
 from state.snapshot import StoredFact
 from state.storage.archive import decompress_facts
 
-VERSION = 1
+VERSION = 2
+OUTDATED = (
+    "was written by a version of collect-node before 3.0.0; restore it with that version, or submit the tasks again"
+)
 DAY = re.compile(r"\d{4}-\d\d-\d\d")
 NAME = re.compile(rf"(?P<series>[^/]+/{DAY.pattern}/\d{{6}}-[^/]+)/(?P<number>\d{{6}})\.age")
 
@@ -117,7 +120,9 @@ def decrypt_object(name: str, data: bytes, identities: Sequence[str]) -> BackupO
         content = msgspec.msgpack.decode(gzip.decompress(plain), type=BackupObject)
     except (DecryptError, OSError, EOFError, zlib.error, ValueError) as error:
         raise UnreadableObject("is encrypted to another key" if "matching" in str(error) else "is damaged") from None
-    if content.version != VERSION:
+    if content.version < VERSION:
+        raise UnreadableObject(OUTDATED)
+    if content.version > VERSION:
         raise UnreadableObject("was written by a later version of collect-node")
     if content.name != name:
         raise UnreadableObject(f"has the content of {content.name}")

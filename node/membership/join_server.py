@@ -36,7 +36,7 @@ from node.transport.base import SocketReader, SyncContext
 from node.transport.gate import JOIN_ZAP_DOMAIN
 from node.transport.plane import SocketLimits, bind_server_socket, get_bound_address
 
-VERSION = 1
+VERSION = 2
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -197,7 +197,8 @@ class JoinServer:
         if hello.version != VERSION:
             return JoinRefusal(
                 JoinReason.VERSION,
-                f"the node speaks join protocol {hello.version}, the mesh {VERSION}: upgrade the older one",
+                f"the node speaks join protocol {hello.version}, the mesh {VERSION}: install the mesh's version of "
+                "collect-node there, and join with an empty --data-dir",
             )
         if hello.entry.public_key != public_key:
             return JoinRefusal(JoinReason.REFUSED, "the hello names another key than its connection uses")

@@ -22,7 +22,7 @@ from collect_node.schema.connections import ConnectionInfo
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta, describe_incompatible_members
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
+from gossip.versions import OLDEST_PROTOCOL
 from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
 from node.core.machine import Core
@@ -31,7 +31,7 @@ from node.core.scheduling.eligibility import PROGRAM_PREFIX
 from node.execution.host.programs import list_programs
 from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
 from node.execution.host.secrets import Secrets
-from node.files import FORMAT, DataDirectory
+from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
 from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
 from node.security.keys import BadKey, increment_boot
@@ -288,7 +288,7 @@ class NodeHealth:
             http=self._url if "api" in node.roles else "",
             reason=reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
-            oldest=PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
+            oldest=FORMAT_PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
         )
 
     @property
@@ -305,7 +305,7 @@ class NodeHealth:
         now = read_boottime()
         if not self.synced:
             self.synced = self._has_synced_with_peers(now - self._began)
-        if self.synced and self._data.format < FORMAT and self._core.protocol == PROTOCOL:
+        if self.synced and self._data.format < FORMAT and self._core.protocol >= FORMAT_PROTOCOL:
             with contextlib.suppress(OSError):  # the next check tries again
                 self._data.record_version(self._version)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]

@@ -8,6 +8,7 @@ The refusals that a site must tell apart, by the last word of the problem's `typ
 expired), 401 `site-revoked`, 401 `site-unknown`, 409 `site-fenced` (another instance is registered) and 429.
 """
 
+import contextlib
 import datetime as dt
 import hashlib
 import secrets
@@ -21,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collect_node.schema.sites import INSTANCE_HEADER
+from collect_node.schema.sites import INSTANCE_HEADER, SITE_PROTOCOL
 from node.security.keys import from_base32, to_base32
 
 PREFIX = "cs1-"
@@ -33,12 +34,16 @@ _VALID_UNTIL = dt.datetime(9999, 12, 31, tzinfo=dt.UTC)
 
 
 class SiteToken(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """`authority`: the public key (Ed25519) that signs the certificates of the main mesh. `urls`: all are HTTPS."""
+    """`authority`: the public key (Ed25519) that signs the certificates of the main mesh. `urls`: all are HTTPS.
+
+    `protocol`: the `SITE_PROTOCOL` of the main mesh.
+    """
 
     name: str
     secret: bytes
     authority: bytes
     urls: tuple[str, ...]
+    protocol: int = 0
 
     def __repr__(self) -> str:
         return f"SiteToken({self.name!r})"
@@ -53,13 +58,19 @@ def parse_site_token(text: str) -> SiteToken:
     line = "".join(text.split()).lower()
     if not line.startswith(PREFIX):
         raise ValueError(f"a site's token begins with {PREFIX}: get one with `collect sites add NAME` at the main mesh")
-    try:
+    token = None
+    with contextlib.suppress(ValueError, msgspec.MsgspecError):
         data = from_base32(line.removeprefix(PREFIX))
         if zlib.crc32(data[:-4]).to_bytes(4) == data[-4:]:
-            return msgspec.msgpack.decode(data[:-4], type=SiteToken)
-    except (ValueError, msgspec.MsgspecError):
-        pass
-    raise ValueError("the site's token is damaged: copy the whole token again")
+            token = msgspec.msgpack.decode(data[:-4], type=SiteToken)
+    if token is None:
+        raise ValueError("the site's token is damaged: copy the whole token again")
+    if token.protocol < SITE_PROTOCOL:
+        raise ValueError(
+            "the site's token is from a main mesh whose version of collect-node is too old: install that version "
+            "here, or upgrade the main mesh and get a new token with `collect sites add NAME`"
+        )
+    return token
 
 
 def generate_credential(name: str) -> str:

@@ -31,7 +31,7 @@ from state.storage.durable import replace_file, sync_folder
 from state.storage.log_files import find_missing_files, list_log_files, shrink_manifest, write_manifest
 
 MAGIC = b"CMLOG\x00"
-VERSION = 1
+VERSION = 2
 _FILE_HEADER = struct.Struct("<6sHQ")
 _HEADER_CHECKSUM = struct.Struct("<Q")
 HEADER_SIZE = _FILE_HEADER.size + _HEADER_CHECKSUM.size
@@ -61,7 +61,7 @@ class LogDamaged(Exception):
 
 
 class UnreadableStorage(Exception):
-    """A later version of the program wrote the log."""
+    """Another version of the program wrote the log."""
 
 
 class TornWrite(NamedTuple):
@@ -112,6 +112,11 @@ class _FileScanner:
             raise UnreadableStorage(
                 f"{self.path} has log version {version}; this program reads up to {VERSION}. Start the version "
                 "that wrote it, or restore a backup from before the upgrade"
+            )
+        if version < VERSION:
+            raise UnreadableStorage(
+                f"{self.path} has log version {version}, which this program no longer reads. Start the version that "
+                "wrote it, or use an empty --data-dir"
             )
         return HEADER_SIZE if (version, number) == (VERSION, self.number) else 0
 

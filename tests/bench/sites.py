@@ -133,7 +133,10 @@ async def simulate_site(mesh: SiteMesh, name: str, joined: asyncio.Queue[None], 
             return await at.read()
 
     verifier = site_tokens.hash_credential(credential).hex()
-    await post(schema.ENROLL_PATH, schema.EnrollRequest(name=name, secret=token.secret.hex(), verifier=verifier))
+    await post(
+        schema.ENROLL_PATH,
+        schema.EnrollRequest(name=name, secret=token.secret.hex(), verifier=verifier, protocol=schema.SITE_PROTOCOL),
+    )
     answer = msgspec.json.decode(await post(schema.SYNC_PATH, schema.SyncRequest()), type=schema.SyncAnswer)
     tasks, digest = [assignment.task for assignment in answer.assignments or ()], answer.digest
     joined.put_nowait(None)

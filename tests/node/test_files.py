@@ -27,7 +27,7 @@ def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
 
 def test_the_format_is_written_and_read_again(tmp_path: Path) -> None:
-    for version in ("1.0.0", "1.0.1"):
+    for version in ("3.0.0", "3.0.1"):
         data = DataDirectory(tmp_path)
         data.record_version(version)
         assert (tmp_path / "format").read_text() == f"format = {FORMAT}\nversion = {version}\n"
@@ -40,25 +40,18 @@ def test_the_format_rises_only_when_the_mesh_is_upgraded_and_never_falls(
     monkeypatch.setattr("node.files.FORMAT", FORMAT + 1)
     for upgraded, number in ((False, OLDEST_FORMAT), (True, FORMAT + 1), (False, FORMAT + 1)):
         data = DataDirectory(tmp_path)
-        data.record_version("1.0.0", upgraded=upgraded)
+        data.record_version("3.0.0", upgraded=upgraded)
         assert (tmp_path / "format").read_text().startswith(f"format = {number}")
         data.close()
 
 
-@pytest.mark.parametrize("number", [1, 2])
-def test_both_formats_that_version_1_0_0_writes_are_read(tmp_path: Path, number: int) -> None:
-    (tmp_path / "format").write_text(f"format = {number}\nversion = 1.0.0\n")
-    data = DataDirectory(tmp_path)
-    data.close()
-    assert data.format == 2
-
-
-def test_a_directory_of_version_0_1_0_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "format").write_text("format = 1\nversion = 0.1.0\n")
-    before = read_files(tmp_path)
-    with pytest.raises(CannotStart, match=r"upgrade all nodes to 1\.0\.0 first"):
+def test_an_older_format_is_refused_and_left_untouched(tmp_path: Path) -> None:
+    (tmp_path / "format").write_text(f"format = {OLDEST_FORMAT - 1}\nversion = 2.0.0\n")
+    tmp_path.chmod(0o755)
+    with pytest.raises(CannotStart, match=r"continue with 2\.0\.0, or start with an empty --data-dir"):
         DataDirectory(tmp_path)
-    assert read_files(tmp_path) == before
+    assert [path.name for path in tmp_path.iterdir()] == ["format"]
+    assert tmp_path.stat().st_mode & 0o777 == 0o755
 
 
 def test_a_later_format_is_refused_with_the_version_to_start(tmp_path: Path) -> None:

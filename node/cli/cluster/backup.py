@@ -210,6 +210,7 @@ def _parse_restore_time(text: str | None) -> int:
 
 
 def _read_backup(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "BackupReplay":
+    from node.backup.objects import OUTDATED
     from node.backup.replay import BackupReplay
     from node.backup.stores import BackupStore
 
@@ -217,7 +218,8 @@ def _read_backup(url: str, mesh: str | None, identities: list[str], at_ms: int) 
     replay = BackupReplay(store, identities, at_ms)
     replay.read_mesh(_choose_mesh(store, url, mesh))
     if not replay.last and replay.problems:
-        raise CommandError(f"no object can be read; check --identity. {sanitize_text(replay.problems[0])}")
+        hint = "" if replay.problems[0].endswith(OUTDATED) else "; check --identity"
+        raise CommandError(f"no object can be read{hint}. {sanitize_text(replay.problems[0])}")
     if not replay.last:
         raise CommandError(f"the backup in {url} begins after that time; give a later --at")
     return replay

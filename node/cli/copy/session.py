@@ -39,7 +39,7 @@ from node.cli.passwords import describe_password_sources, prompt_password
 from node.cli.session import confirm_losses
 from node.cli.spec_files import read_specs
 from node.execution.workers.spawning import start_spare_worker
-from node.files import CannotStart
+from node.files import CannotStart, OutdatedDirectory
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
@@ -98,6 +98,12 @@ def _translate_errors() -> Iterator[None]:
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the interpreter flushes it when it exits
         raise
+    except OutdatedDirectory as error:
+        raise CopyFailed(
+            f"the state of this copy was written by collect-node {error.version}, and this version cannot read it. "
+            f"Nothing was changed: continue with {error.version}, or delete {error.folder} to start the copy over",
+            "state",
+        ) from None
     except (OSError, Refused, CannotStart, LogDamaged, UnreadableStorage) as error:
         is_full = error.errno == errno.ENOSPC if isinstance(error, OSError) else "are free" in str(error)
         remedy = f"the state of copies is in {files.locate_state_folder()}, which XDG_STATE_HOME changes"

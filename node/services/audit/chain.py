@@ -38,7 +38,7 @@ _LINE_PREFIX = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
 class ChainLink(msgspec.Struct):
     """Ties an entry to the one before it. `previous`: that entry's hash, or "" in the first entry.
 
-    `first`: the number of the oldest entry that the log kept. Stubs and entries of version 1.0.0 do not have it.
+    `first`: the number of the oldest entry that the log kept. Stubs do not have it.
     """
 
     previous: str

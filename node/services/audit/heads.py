@@ -17,7 +17,7 @@ class AuditHead(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The last entry that a node had on a day. `day`: since 1970. `number`, `hash`: of the entry.
 
     `node`: the node's id, a slash, and a random name of its process. So the heads of a log that was replaced while the
-    node was stopped do not displace those of the true log. Version 1.0.0 wrote the id alone.
+    node was stopped do not displace those of the true log.
     """
 
     node: str

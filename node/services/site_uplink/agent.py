@@ -19,6 +19,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.sites import (
     ENROLL_PATH,
     MAX_PREVIOUS_INSTANCES,
+    SITE_PROTOCOL,
     SYNC_PATH,
     Assignment,
     Backlog,
@@ -291,7 +292,7 @@ class UpstreamAgent:
         """Exchange the token. If it is refused, a site that has a credential continues with that."""
         state, token = self._state, parse_site_token(invitation.token)
         verifier = hash_credential(invitation.credential).hex()
-        request = EnrollRequest(name=token.name, secret=token.secret.hex(), verifier=verifier)
+        request = EnrollRequest(name=token.name, secret=token.secret.hex(), verifier=verifier, protocol=SITE_PROTOCOL)
         try:
             answer = msgspec.json.decode(await self._link.post_json(ENROLL_PATH, request, {}), type=EnrollAnswer)
         except Refused as refused:

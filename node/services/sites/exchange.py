@@ -18,6 +18,7 @@ from structlog import get_logger
 
 from collect_node.schema.sites import (
     ENROLL_PATH,
+    SITE_PROTOCOL,
     SYNC_PATH,
     EnrollAnswer,
     EnrollRequest,
@@ -111,6 +112,9 @@ class SiteExchange:
             reason = "is not known here: it is for another mesh, or a newer token has replaced it"
         elif site.revoked:
             raise build_revoked_error(site)
+        elif body.protocol < SITE_PROTOCOL:
+            reason = "needs a newer version of collect-node"
+            remedy = f"install {self._host.version} at the site, and start it with the token and an empty --data-dir"
         elif site.credential and site.credential != verifier:
             reason = "was already used, and works only once"
             remedy += f", or with `collect sites add {site.name} --replace` if this computer replaces that site"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.losses import Loss
-from collect_node.schema.sites import Site, SiteInvitation
+from collect_node.schema.sites import SITE_PROTOCOL, Site, SiteInvitation
 from collect_node.schema.spec import Name
 from collect_node.site_status import list_backlog_losses
 from node.api.context import Caller, record_change
@@ -168,7 +168,9 @@ class SiteRoutes:
         public_key = authority.private_key.public_key().public_bytes_raw()
         invitation = SiteInvitation(
             site=self._views.describe_site(site),
-            token=SiteToken(name=site.name, secret=secret, authority=public_key, urls=tuple(urls)).to_text(),
+            token=SiteToken(
+                name=site.name, secret=secret, authority=public_key, urls=tuple(urls), protocol=SITE_PROTOCOL
+            ).to_text(),
             expires_at=format_timestamp(site.expires * 1000),
             urls=urls,
         )

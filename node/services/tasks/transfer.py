@@ -7,7 +7,7 @@ from typing import Literal
 
 from aiohttp import web
 
-from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
+from collect_node.schema.backup import HISTORY_FORMAT, MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
 from node.api.request import read_typed_body
 from node.api.route import get, post
 from node.calls import Call, handles
@@ -85,6 +85,11 @@ class HistoryTransfer:
     async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
         if (task := parse_task_id(given.task)) is None:
             raise ValueError("this is not a task id")
+        if given.format != HISTORY_FORMAT:
+            raise ValueError(
+                f"the history has format {given.format}, and this version of collect-node reads {HISTORY_FORMAT}; "
+                "submit the task file instead"
+            )
         data = base64.b64decode(given.facts)
         history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
         entry, roots = history.group, self._host.health.roots

@@ -103,7 +103,7 @@ def test_a_restore_to_an_earlier_time_keeps_later_revocations(collect: CliRunner
     collect("backup drill")
     shutil.copytree("backup", "damaged")
     max(Path("damaged").rglob("*.age")).write_bytes(b"")
-    assert "may be valid again" in collect(command.replace("backup", "damaged"), PARTLY)
+    assert "may be valid again" in collect(command.replace("restore backup", "restore damaged"), PARTLY)
 
 
 def test_mistakes_name_their_remedy(collect: CliRunner) -> None:

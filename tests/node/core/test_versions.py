@@ -89,9 +89,10 @@ def test_a_mesh_uses_the_lowest_protocol_of_its_members() -> None:
 
 
 def test_a_newcomer_that_is_too_old_does_not_lower_the_protocol() -> None:
-    upgraded = Meta(name="a", protocol=PROTOCOL, oldest=PROTOCOL, ready=True)
-    assert negotiate_protocol([upgraded, Meta(name="late", protocol=OLDEST_PROTOCOL)]) == PROTOCOL
-    assert negotiate_protocol([upgraded, Meta(name="working", protocol=OLDEST_PROTOCOL, ready=True)]) == OLDEST_PROTOCOL
+    later = PROTOCOL + 1
+    upgraded = Meta(name="a", protocol=later, oldest=later, ready=True)
+    assert negotiate_protocol([upgraded, Meta(name="late", protocol=PROTOCOL)], later) == later
+    assert negotiate_protocol([upgraded, Meta(name="working", protocol=PROTOCOL, ready=True)], later) == PROTOCOL
 
 
 def test_only_members_without_a_common_protocol_are_incompatible() -> None:
@@ -100,11 +101,7 @@ def test_only_members_without_a_common_protocol_are_incompatible() -> None:
     (why,) = describe_incompatible_members([*near, Meta(name="far", protocol=PROTOCOL + 5, oldest=PROTOCOL + 1)])
     assert why.startswith(f"far speaks protocols {PROTOCOL + 1} to {PROTOCOL + 5}, this version")
     (why,) = describe_incompatible_members([Meta(name="past", protocol=1, oldest=1)])
-    assert why == f"past speaks protocols 1 to 1, this version 2 to {PROTOCOL}"
-
-
-def test_a_node_of_version_1_0_0_is_compatible() -> None:
-    assert describe_incompatible_members([Meta(name="released", protocol=2, oldest=1)]) == []
+    assert why == f"past speaks protocols 1 to 1, this version {OLDEST_PROTOCOL} to {PROTOCOL}"
 
 
 def test_a_node_publishes_its_protocol() -> None:

@@ -184,10 +184,3 @@ def test_a_forged_last_entry_does_not_explain_the_removal_of_young_entries(tmp_p
     remove_beginning(tmp_path, 3)
     with pytest.raises(LogTampered, match="entries 2 to 3 were removed"):
         AuditChain(tmp_path, 90 * DAY).verify(heads)
-
-
-def test_a_log_that_version_1_0_has_shortened_is_sound(tmp_path: Path) -> None:
-    line = b'{"previous":"00","at":"0007","address":"::1","operation":"act","on":"/7","status":200}\n'
-    (tmp_path / f"{7:012d}.jsonl").write_bytes(line)
-    assert AuditChain(tmp_path, DAY).verify({}) == 1
-    assert write_chain(tmp_path, 8).verify({}) == 2

@@ -8,7 +8,7 @@ import pytest
 
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionSpec
-from collect_node.schema.sites import Assignment, SinkTraits, SyncAnswer
+from collect_node.schema.sites import SITE_PROTOCOL, Assignment, SinkTraits, SyncAnswer
 from collect_node.schema.spec import PlacementSpec
 from node.config.config import load_config
 from node.execution.host.sandbox import AssignmentRules
@@ -25,7 +25,7 @@ from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 REGISTRY = Registry.from_entry_points()
-TOKEN = SiteToken(name="berlin", secret=b"s", authority=b"a", urls=()).to_text()
+TOKEN = SiteToken(name="berlin", secret=b"s", authority=b"a", urls=(), protocol=SITE_PROTOCOL).to_text()
 URLS = {"till": "postgresql://u:p@10.0.0.1/till", "api": "https://t@shop.lan/v1", "payroll": "mysql://u@10.0.0.2/pay"}
 URLS["file"] = "sqlite:till.db"
 CRAWL = {"plugin": "crawl", "urls": ["https://example.com/"], "fields": {"a": "a"}}

@@ -9,7 +9,15 @@ import aiohttp
 import msgspec
 
 from collect_node.client.client import AsyncClient
-from collect_node.schema.sites import ENROLL_PATH, SYNC_PATH, Assignment, SiteReport, SyncAnswer, SyncRequest
+from collect_node.schema.sites import (
+    ENROLL_PATH,
+    SITE_PROTOCOL,
+    SYNC_PATH,
+    Assignment,
+    SiteReport,
+    SyncAnswer,
+    SyncRequest,
+)
 from node.security import site_tokens
 
 
@@ -30,10 +38,10 @@ class SiteCaller:
         ):
             return response.status, await response.json(content_type=None)
 
-    async def enroll(self) -> tuple[int, Any]:
+    async def enroll(self, protocol: int = SITE_PROTOCOL) -> tuple[int, Any]:
         verifier = site_tokens.hash_credential(self.credential).hex()
         body = {"name": self.token.name, "secret": self.token.secret.hex(), "verifier": verifier}
-        return await self.send(ENROLL_PATH, body)
+        return await self.send(ENROLL_PATH, {**body, "protocol": protocol})
 
     async def sync(self, report: SiteReport | None = None) -> tuple[int, Any]:
         request = SyncRequest(report=report or SiteReport(), previous=self.previous, digest=self.digest)

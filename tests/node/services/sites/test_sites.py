@@ -41,6 +41,14 @@ async def client(node: RunningNode) -> AsyncIterator[AsyncClient]:
         yield connected
 
 
+async def test_an_older_site_is_refused_and_its_token_stays_valid(client: AsyncClient) -> None:
+    token = (await client.add_site("older")).token
+    status, problem = await SiteCaller(token).enroll(protocol=0)
+    assert status == 401
+    assert "needs a newer version of collect-node" in problem["detail"]
+    assert (await SiteCaller(token).enroll())[0] == 200
+
+
 async def test_token_works_once_and_enrollment_can_be_repeated(client: AsyncClient) -> None:
     invitation = await client.add_site("once", labels={"kind": "once"})
     site, thief = SiteCaller(invitation.token), SiteCaller(invitation.token)
