@@ -9,6 +9,7 @@
     context     what the node provides to a plugin
     errors      what a plugin raises
     options     declaring and checking options
+    state_format  refuses the state that another version has left in a destination
     testing     the contract suite, for the tests of your plugin
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.

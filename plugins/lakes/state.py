@@ -17,6 +17,7 @@ from typing import Any, Generic, Literal, TypeVar
 import msgspec
 
 from collect_node.plugin import Permanent, Position
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import to_file_name
 from plugins.lakes.table import OnDelete
@@ -97,6 +98,13 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
     loads: dict[str, str] = {}
 
 
+class _StateHeader(msgspec.Struct, kw_only=True):
+    """The members that each state file has besides those of its state."""
+
+    writer: str = ""
+    state_format: int = 0
+
+
 class StateFile(Generic[State]):
     """One state in a folder of numbered files."""
 
@@ -129,6 +137,8 @@ class StateFile(Generic[State]):
         while versions := self._list_versions():
             if (data := self._store.read_file(name := self._name_version(versions[-1]))) is not None:
                 try:
+                    stored = msgspec.json.decode(data, type=_StateHeader).state_format
+                    require_state_format(stored, place="the table", state=f"the table with its folder {STATE_FOLDER}")
                     return versions[-1], msgspec.json.decode(data, type=self._kind)
                 except msgspec.DecodeError as error:
                     remedy = "restore it from a backup, or remove the folder of the table and copy it again"
@@ -138,7 +148,8 @@ class StateFile(Generic[State]):
 
 def _encode_uniquely(state: object) -> bytes:
     """A bucket takes equal content for its own earlier attempt, so two writers must never send the same."""
-    return b'{"writer":"%s",%s' % (secrets.token_hex(8).encode(), msgspec.json.encode(state)[1:])
+    header = _StateHeader(writer=secrets.token_hex(8), state_format=STATE_FORMAT)
+    return msgspec.json.encode(header)[:-1] + b"," + msgspec.json.encode(state)[1:]
 
 
 def name_writer(task: str) -> str:

@@ -22,6 +22,7 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.plugins import JobPlugins
@@ -53,6 +54,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     transforms: str = ""
     fingerprint: str = ""
     fingerprinted: tuple[int, str] | None = None
+    state_format: int = 0
 
     def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
@@ -307,6 +309,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         generation=job.generation,
         keeps_rows=keeps_deleted_rows(plugins, index),
         transforms=hash_transforms(plugins.spec),
+        state_format=STATE_FORMAT,
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 
@@ -316,11 +319,17 @@ def encode_identity(identity: TaskIdentity) -> str:
 
 
 def decode_identity(text: str) -> TaskIdentity | None:
-    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run."""
+    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run.
+
+    Raises Permanent if another version has stored it. This also protects the sinks that store no format themselves.
+    """
     try:
-        return msgspec.json.decode(text, type=TaskIdentity) if text else None
+        identity = msgspec.json.decode(text, type=TaskIdentity)
     except msgspec.DecodeError:
         return None
+    state = "the copy and the tables, collections or keys whose names begin with _collect"
+    require_state_format(identity.state_format, place="the destination", state=state)
+    return identity
 
 
 async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: Mapping[str, int]) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Position
 from collect_node.plugin.data import Token
+from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.files.stores.store import FileStore
 from plugins.tables.positions import encode_position
 
@@ -35,7 +36,7 @@ StoredRecord = TypeVar("StoredRecord")
 class FolderOwner(msgspec.Struct, kw_only=True):
     """The task that owns the folder. `identity`: tells it from other tasks with the same id."""
 
-    version: int = 1
+    version: int = STATE_FORMAT
     task: str
     identity: str = ""
 

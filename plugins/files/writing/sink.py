@@ -53,6 +53,7 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.state_format import require_state_format
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -265,6 +266,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             yield batch
 
     async def take_over(self, task: str) -> None:
+        await self._call_store(self._read_owner, self._store)
         await self._call_store(self._store.make_folder, "")
         await self._call_store(self._store.replace_file, OWNER_FILE, msgspec.json.encode(FolderOwner(task=task)))
 
@@ -285,7 +287,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        if (await self._call_store(read_folder_owner, self._store)).task != context.task:
+        if (await self._call_store(self._read_owner, self._store)).task != context.task:
             return {}
         return await self._call_store(
             verify_shards, self._store, context.generation, context.run, shards, discard=discard
@@ -295,7 +297,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         return await self._call_store(self._erase_records, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        is_owner = (await self._call_store(read_folder_owner, self._store)).task == erasure.task
+        is_owner = (await self._call_store(self._read_owner, self._store)).task == erasure.task
         remains = is_owner and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
 
@@ -445,6 +447,14 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         with contextlib.suppress(FileNotFoundError):  # the run is published or replaced
             self._chain.announce_columns(self.columns)
 
+    def _read_owner(self, store: FileStore) -> FolderOwner:
+        """Raise Permanent if another version of the program has written the folder."""
+        owner = read_folder_owner(store)
+        hidden = f"that file and the hidden folder .{self._single_file} beside it"
+        state = hidden if self._single_file else "that folder"
+        require_state_format(owner.version, place=repr(self.options.path), state=state)
+        return owner
+
     def _claim_folder(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
         if self._sites_store is not None:
@@ -464,17 +474,17 @@ class FileSink(FolderSink[FileSinkOptionsT]):
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        owner = _require_owner(self._store, self._path, task)
+        owner = _require_owner(self._read_owner(self._store), self._path, task)
         if identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
 
     def _claim_for_sites(self, store: FileStore, owner: str) -> None:
         """Claim the folder that has the folders of all sites."""
-        if read_folder_owner(store).task != owner:
+        if self._read_owner(store).task != owner:
             store.make_folder("")
             self._refuse_lake_table(store)
             store.create_exclusive(OWNER_FILE, msgspec.json.encode(FolderOwner(task=owner)))
-            _require_owner(store, self.options.path, owner)
+            _require_owner(self._read_owner(store), self.options.path, owner)
 
     def _refuse_lake_table(self, store: FileStore) -> None:
         """The readers of such a table would not see our files, and its maintenance would delete them."""
@@ -489,7 +499,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
             )
 
     def _read_history(self, task: str) -> SinkHistory:
-        owner = read_folder_owner(self._store)
+        owner = self._read_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
         runs = read_log(self._store).runs
@@ -498,7 +508,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
 
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
-        owner = read_folder_owner(self._store)
+        owner = self._read_owner(self._store)
         log = read_log(self._store)
         runs = log.runs
         generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
@@ -629,7 +639,7 @@ class FileSink(FolderSink[FileSinkOptionsT]):
                 yield from self._read_file(file, copy, selection)
 
     def _erase_records(self, erasure: Erasure) -> int:
-        if read_folder_owner(self._store).task != erasure.task:
+        if self._read_owner(self._store).task != erasure.task:
             return 0
         erase_filter = functools.partial(self._filter_erased_records, erasure)
         return erase_from_folder(self._build_folder(erasure.task), erase_filter, plan=erasure.plan)
@@ -660,8 +670,8 @@ class FileSink(FolderSink[FileSinkOptionsT]):
         )
 
 
-def _require_owner(store: FileStore, path: str, task: str) -> FolderOwner:
-    if (owner := read_folder_owner(store)).task != task:
+def _require_owner(owner: FolderOwner, path: str, task: str) -> FolderOwner:
+    if owner.task != task:
         raise Permanent(
             f"folder {path!r} belongs to task {owner.task}, so task {task} cannot write there; "
             "choose another path, or move the folder away if its task no longer exists",

@@ -270,7 +270,9 @@ async def _find_known_tasks(db: Database, state: StateTables, target: str, tasks
     names, values = state.quoted_names, (target, *tasks, GROUP_TASK)
     where = f"WHERE target = {PLACEHOLDER} AND task IN ({', '.join(PLACEHOLDER * (len(tasks) + 1))})"
     statement = (
-        f"SELECT task FROM {names[IDENTITIES]} {where} UNION ALL SELECT task FROM {names[TARGETS]} {where} UNION ALL "
+        f"SELECT task FROM {names[IDENTITIES]} {where} UNION ALL "
+        # Older state tables lack this column. The error declines the tasks, and each then explains it.
+        f"SELECT task FROM {names[TARGETS]} {where} AND state_format IS NOT NULL UNION ALL "
         f"SELECT task FROM {names[TABLES]} WHERE target = {PLACEHOLDER} AND task = {PLACEHOLDER}"
     )
     return {task for (task,) in await db.fetch_rows(statement, *values, *values, target, GROUP_TASK)}

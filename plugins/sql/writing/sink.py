@@ -469,6 +469,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             try:
                 await self._load_state(self._db)
             except Permanent as error:
+                await self._state.refuse_older_tables()
                 if error.code != "source-missing":
                     raise
                 if options.schema:

@@ -2,7 +2,7 @@
 
 So records and position are stored in one transaction, and each record exactly once. `target` is the option `table`.
 
-    _collect_targets     (task, target): the newest run that opened it, and the run published last
+    _collect_targets     (task, target): the newest run that opened it, the run published last, and the state format
     _collect_positions   (task, target, run, shard): the position, how many records are stored, the highest value of
                          the field that becomes the task's cursor, and whether the records are in the user's tables
                          (STAGED, PUBLISHED). A position of NULL means that the records were discarded, because a newer
@@ -23,6 +23,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
 from plugins.tables.positions import encode_position
 from plugins.tables.runs import rank_run
@@ -33,7 +34,7 @@ TABLES = STATE_TABLE_LIST
 COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
-    "published {name}, PRIMARY KEY (task, target)",
+    f"published {{name}}, state_format {{integer}} DEFAULT {STATE_FORMAT}, PRIMARY KEY (task, target)",
     POSITIONS: "task {name}, target {name}, run {name}, shard {name}, position {text}, records {integer}, "
     "high {text}, published {integer}, PRIMARY KEY (task, target, run, shard)",
     TABLES: "task {name}, target {name}, run {name}, name {name}, staging {name}, "
@@ -60,9 +61,21 @@ class StateTables:
 
     def __init__(self, db: Database, schema: str | None, task: str, target: str, *, site: str = "") -> None:
         self._db, self._site = db, site
+        self._schema = schema
         self.target = target
         self._scope = {"task": task, "target": target}
         self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
+
+    def require_format(self, stored: int) -> None:
+        """Raise Permanent if another version of the program has written the state tables."""
+        state = "the copied tables and all tables whose names begin with _collect_"
+        require_state_format(stored, place=self._db.label, state=state)
+
+    async def refuse_older_tables(self) -> None:
+        """Raise Permanent if the state tables name no format. It reads the catalogue, so call it after an error."""
+        table = await self._db.describe_table(self._schema, TARGETS)
+        if table is not None and "state_format" not in table.columns:
+            self.require_format(0)
 
     async def ensure_tables(self) -> None:
         """Create the tables if they are missing. Other shards may do so at the same moment."""

@@ -15,6 +15,7 @@ import msgspec
 
 from collect_node.plugin import Position, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node.plugin.state_format import STATE_FORMAT
 from collect_node.plurals import format_count
 from plugins.sql.database import PLACEHOLDER
 from plugins.sql.writing.schema_manager import SinkPart
@@ -34,8 +35,9 @@ class SqlVerifier(SinkPart):
 
     async def read_history(self) -> SinkHistory:
         identities = await self.state.select_rows(IDENTITIES, "identity")
-        targets = await self.state.select_rows(TARGETS, "published_generation, published")
-        generation, run = targets[0] if targets else (None, None)
+        targets = await self.state.select_rows(TARGETS, "published_generation, published, state_format")
+        generation, run, state_format = targets[0] if targets else (None, None, STATE_FORMAT)
+        self.state.require_format(state_format)
         return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
 
     async def record_counts(self) -> None:
