@@ -39,10 +39,11 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
-from collect_node.plugin.ordering import get_field
+from collect_node.plugin.ordering import NUMBER, get_field
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
+from plugins.files.reading.casts import get_domain
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.nesting import (
     flatten_record,
@@ -298,6 +299,14 @@ class FieldsTransform(Transform[FieldsOptions]):
             steps.append(convert_to_floats)
         return lambda values: functools.reduce(lambda result, step: step(result), steps, values)
 
+    def _choose_change(self, name: str, field: Field | None) -> ColumnTransform:
+        """Return the cast and the mask of a field. A declared boolean, such as `tinyint(1)`, is cast to 0 or 1."""
+        change = self._changes[name]
+        word = self.options.types.get(name)
+        if word and field and not field.inferred and field.type.kind == "boolean" and get_domain(word) == NUMBER:
+            return lambda values: change([int(value) if isinstance(value, bool) else value for value in values])
+        return change
+
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
@@ -368,7 +377,7 @@ class FieldsTransform(Transform[FieldsOptions]):
                 field, target, cast = declared.get(old), self._get_new_type(old), None
                 if old not in options.mask and old not in options.formats:
                     cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
-                change = self._changes[old]
+                change = self._choose_change(old, field)
                 output[new] = columns.change_column(table[old], field, change, target) if cast is None else cast
         for name, value in self._constants.items():
             output[name] = columns.repeat_value(value, infer_type([value]), len(table))
@@ -390,7 +399,8 @@ class FieldsTransform(Transform[FieldsOptions]):
         for condition in self._conditions:
             inputs = self._filter_records(inputs, condition, declared, errors)
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
-        for old, change in self._changes.items():
+        for old in self._changes:
+            change = self._choose_change(old, declared.get(old))
             having, new = [number for number, record in inputs.items() if old in record], options.rename.get(old, old)
             values = list_json_forms([inputs[number][old] for number in having], declared.get(old))
             for number, value in zip(having, change(values), strict=True):

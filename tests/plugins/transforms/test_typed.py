@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, JsonText, Permanent, Schema
 from collect_node.plugin.arrow import build_array
+from collect_node.plugin.arrow_values import ColumnConverter
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.testing import make_context
 from collect_node.plugin.types import TEXT, build_schema, parse_type
@@ -171,34 +172,42 @@ def test_a_cast_of_an_untyped_source_keeps_the_order_of_the_fields() -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "is_native", "value", "text"),
+    ("word", "value", "text"),
     [
-        ("decimal(10,2)", True, Decimal("17.00"), "17.0"),
-        ("decimal(18,0)", True, Decimal(17), "17"),
-        ("decimal(20,9)", True, Decimal("1E-9"), "0.000000001"),
-        ("decimal(10,2)", False, Decimal("17.00"), "17.00"),
-        ("list<decimal(10,2)>", True, [Decimal("1.50")], '["1.50"]'),
-        ("float32", True, 1.100000023841858, "1.1"),
-        ("float32", False, 1.100000023841858, "1.100000023841858"),
-        ("time", True, dt.time(10, 0, 0, 500000), "10:00:00.5"),
-        ("time(ms)", False, dt.time(10, 0, 0, 500000), "10:00:00.500"),
-        ("duration", True, dt.timedelta(hours=26), "26:00:00"),
-        ("duration", False, dt.timedelta(hours=26), "1 day, 2:00:00"),
-        ("timestamp", True, dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00Z"),
-        ("binary", True, b"\xff", "/w=="),
-        ("json", True, JsonText('{"a": 1.50}'), '{"a":1.5}'),
-        ("json", True, JsonText('"a"'), "a"),
+        ("decimal(10,2)", Decimal("12.50"), "12.50"),
+        ("decimal(18,0)", Decimal(17), "17"),
+        ("decimal(20,9)", Decimal("1E-9"), "0.000000001"),
+        ("list<decimal(10,2)>", [Decimal("1.50")], "[1.50]"),
+        ("float32", 1.100000023841858, "1.1"),
+        ("time", dt.time(10, 0, 0, 500000), "10:00:00.5"),
+        ("time(ms)", dt.time(10, 0, 0, 500000), "10:00:00.5"),
+        ("duration", dt.timedelta(hours=26), "26:00:00"),
+        ("boolean", True, "true"),
+        ("timestamp", dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00Z"),
+        ("binary", b"\xff", "/w=="),
+        ("json", JsonText('{"a": 1.50}'), '{"a":1.5}'),
+        ("json", JsonText('"a"'), "a"),
     ],
 )
 @pytest.mark.parametrize("key", ["k", "k" * 64, "ü" * 33])
-def test_hashes_are_those_of_the_first_release(word: str, is_native: bool, value: Any, text: str, key: str) -> None:
-    schema = Schema((Field("a", parse_type(word), native=("postgresql", "x") if is_native else None),))
+@pytest.mark.parametrize("native", [None, ("postgresql", "x"), ("mysql", "x")])
+def test_a_value_has_one_hash_from_every_source(word: str, native: Any, value: Any, text: str, key: str) -> None:
+    schema = Schema((Field("a", parse_type(word), native=native),))
     expected = [{"a": hmac.new(key.encode(), text.encode(), hashlib.sha256).hexdigest()}]
-    for records in ([{"a": value}], build_columns(schema, [{"a": value}])):
+    columns = build_columns(schema, [{"a": value}])
+    from_file = [{"a": form} for form in ColumnConverter().convert_column(columns.table["a"].chunk(0))]
+    for records in [[{"a": value}], columns] + [from_file] * (word != "json"):
         assert list(apply_typed({"mask": {"a": "hash"}, "mask_key": key}, schema, records).records) == expected
 
 
-def test_documents_are_hashed_as_in_the_first_release() -> None:
+@pytest.mark.parametrize("value", [12.5, "12.5", "12.50", Decimal("12.5")])
+def test_a_decimal_is_hashed_with_the_digits_of_its_scale(value: Any) -> None:
+    schema = Schema((Field("a", parse_type("decimal(10,2)")),))
+    result = apply_typed({"mask": {"a": "hash"}, "mask_key": "k"}, schema, [{"a": value}])
+    assert result.records == [{"a": hmac.new(b"k", b"12.50", hashlib.sha256).hexdigest()}]
+
+
+def test_typed_and_plain_documents_have_one_hash() -> None:
     schema = Schema((Field("a", parse_type("json"), native=("mongodb", "bson"), inferred=True),))
     typed = {"at": dt.datetime(2024, 1, 31, tzinfo=dt.UTC), "prices": [Decimal("1.50")]}
     plain = {"at": "2024-01-31T00:00:00.000Z", "prices": ["1.50"]}
