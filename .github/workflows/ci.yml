@@ -1,0 +1,58 @@
+# The jobs only call the project's own targets, so that each of them can be repeated on a developer's host.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  quick:
+    name: make ${{ matrix.target }} (Python ${{ matrix.python }})
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {target: check, python: "3.11"}
+          - {target: test, python: "3.11"}
+          - {target: test, python: "3.13"}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: requirements-dev.lock
+      - run: make ${{ matrix.target }}
+
+  servers:
+    name: slow tests, with real servers
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: debian:12
+      options: --privileged --init # the scenarios create network namespaces and mount small disks
+    steps:
+      - name: Install what the next two actions need
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends git ca-certificates bzip2
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/packages
+      - run: make servers servers-npm
+      # Tests that read the large sample data beside the repository are skipped, and named with that reason.
+      - run: make test-all PYTEST_ARGS='-m slow'
