@@ -141,7 +141,9 @@ nav:
           - Options of a site: site-options.md
           - OpenID Connect: sign-in.md
   - Internals:
+      - Architecture: architecture.md
       - Developing: developing.md
+      - Contributing: repository/CONTRIBUTING.md
       - Releasing: releasing.md
       - Measurements:
           - Performance: performance.md
