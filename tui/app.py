@@ -135,7 +135,8 @@ class TopApp:
             self.wake.clear()
             await self.watcher.refresh_snapshot(self.ui, rows=self.screen.console.height * 2)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.wake.wait(), max(REFRESH_INTERVAL, 3 * (monotonic() - started)))
+                async with asyncio.timeout(max(REFRESH_INTERVAL, 3 * (monotonic() - started))):
+                    await self.wake.wait()
 
     async def refresh_summaries(self) -> None:
         """Fetch the summaries of the meshes that are not on the screen."""

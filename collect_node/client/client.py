@@ -264,7 +264,8 @@ class AsyncClient(Connection):
     async def _learn_nodes(self) -> None:
         """Learn the other nodes for a failover. If that fails, the next request reports why."""
         with contextlib.suppress(ProblemError, Unreachable, TimeoutError):
-            await asyncio.wait_for(self.get_cluster(), runs.GRACE_PERIOD)
+            async with asyncio.timeout(runs.GRACE_PERIOD):
+                await self.get_cluster()
 
     # ---- submitting tasks
 

@@ -15,11 +15,9 @@ import msgspec
 
 from collect_node.client.errors import CopyFailed, InvalidInput, NotInstalled
 from collect_node.client.task_files import convert_object
-from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, CopyFailure, CopyResult
+from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult
 
 Address = str | os.PathLike[str]
-STOP_TIMEOUT = 30.0
-"""Seconds that the child gets to commit what it has read, before it is killed."""
 
 
 def copy(

@@ -6,6 +6,8 @@ import msgspec
 
 ARGUMENTS_FROM_STDIN = "--arguments-from-stdin"
 """As the only argument of `collect`: read the arguments as a line of JSON, and stop when standard input closes."""
+STOP_TIMEOUT = 30.0
+"""Seconds that such a child gets to commit what it has read, before it is killed."""
 
 
 class CopiedTable(msgspec.Struct, kw_only=True):

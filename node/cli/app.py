@@ -10,12 +10,13 @@ import pkgutil
 import signal
 import sys
 import threading
+import time
 from collections.abc import Sequence
 
 from cyclopts import App, CycloptsError
 
 from collect_node.client.errors import InvalidInput
-from collect_node.schema.copy import ARGUMENTS_FROM_STDIN
+from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT
 from node.cli.commands import COMMANDS, OVERVIEW, SUMMARIES
 from node.cli.failures import OK, USAGE, CommandError, UsageError
 
@@ -89,6 +90,8 @@ def _read_arguments() -> list[str]:
         while os.read(0, 1024):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(STOP_TIMEOUT)  # the caller, which would kill a copy that hangs, is gone
+        os.kill(os.getpid(), signal.SIGKILL)
 
     words: list[str] = json.loads(sys.stdin.buffer.readline() or "[]")
     threading.Thread(target=stop_with_parent, daemon=True).start()

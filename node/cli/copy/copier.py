@@ -28,7 +28,7 @@ from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.private_node import PrivateNode
+from node.cli.copy.private_node import PrivateNode, wait_for_change
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED, have_steps_failed
 from node.cli.failures import UsageError
@@ -379,8 +379,7 @@ class Copier:
                         await self._node.write_commands(self._abandon_open_run())
                         self._is_abandoned = True
                     raise fatal
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._node.changed.wait(), POLL_INTERVAL)
+                await wait_for_change(self._node.changed, POLL_INTERVAL)
 
     def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
         if problem := self._node.health.explain_disk_problem():

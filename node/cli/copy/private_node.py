@@ -4,7 +4,7 @@ import asyncio
 import sys
 import uuid
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Any, cast
 
 import msgspec
@@ -44,6 +44,17 @@ MESH_ID = PRIVATE_MESH_ID
 """The same for all copies, so that the identity in a sink shows which source a copy has read."""
 INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""
+
+
+async def wait_for_change(changed: asyncio.Event, seconds: float) -> None:
+    """Wait until the event is set, or for this long.
+
+    Do not use `asyncio.wait_for`: in Python 3.11 it drops a cancellation that arrives together with the event, and the
+    copy would then ignore its signal.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await changed.wait()
 
 
 class AlertCollector(Service):
