@@ -64,7 +64,7 @@ async def test_a_mirror_equals_postgresql(task: Replication, db: Database) -> No
     db.execute("ALTER TABLE _collect_versions_accounts UPDATE balance = -1 WHERE id = 1e12 SETTINGS mutations_sync = 1")
     db.execute("INSERT INTO _collect_versions_accounts (id) SELECT 777777")
     assert (await task.client.diff("follow")).state != "equal"
-    await task.client.diff("follow", repair=True)
+    await task.client.diff("follow", repair=True, yes=True)
     check_tables()
     await task.run_task("UPDATE accounts SET balance = 5 WHERE id = 1e12")
     check_tables()

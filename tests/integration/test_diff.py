@@ -96,7 +96,7 @@ async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Repli
         assert (found.state, list_rows(found)) == ("different", planted), found
         assert not any(stream.error for stream in found.streams)
         assert len([at for at in await task.client.list_shards(found.companion) if at.id.startswith("users/")]) == 4
-        repaired = await task.client.diff("follow", repair=True, streams=["users", "notes"])
+        repaired = await task.client.diff("follow", repair=True, streams=["users", "notes"], yes=True)
         assert (repaired.state, list_rows(repaired)) == ("repaired", planted), repaired
     await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "an equal mirror", 60)
     assert (await task.client.diff("follow")).state == "equal"

@@ -85,5 +85,5 @@ async def test_each_planted_difference_is_found(mysql8: str, postgresql: str, tm
 
         second.run(*statements)
         assert await run_diff(mesh, "db") == (1, planted)
-        assert await run_diff(mesh, "db", "--repair") == (0, planted)
+        assert await run_diff(mesh, "db", "--repair", "--yes") == (0, planted)
         assert await run_diff(mesh, "db") == (0, set())

@@ -75,6 +75,6 @@ async def test_a_mirror_of_mysql_in_mongodb_is_repaired(mysql8: str, mongodb: st
         with MongoClient[dict[str, object]](mongodb) as mongo:
             mongo[shop.name].t.update_one({"id": 1}, {"$set": {"id": 4}})
             mongo[shop.name].t.update_one({"id": 3}, {"$set": {"price": 0}})
-        result = await client.diff("shop", repair=True)
+        result = await client.diff("shop", repair=True, yes=True)
         assert list_rows(result) == {("t", "missing", 1), ("t", "extra", 4), ("t", "changed", 3, "price")}, result
         assert [result.state, (await client.diff("shop")).state] == ["repaired", "equal"]

@@ -46,6 +46,10 @@ class Shop:
         with closing(sqlite3.connect(self._root / f"{self.name}.db")) as db, db:
             db.execute(statement)
 
+    def change_copy(self, statement: str) -> None:
+        with closing(sqlite3.connect(self._root / f"{self.name}-copy.db")) as db, db:
+            db.execute(statement)
+
     def read_copy(self) -> list[tuple[int, str]]:
         with closing(sqlite3.connect(self._root / f"{self.name}-copy.db")) as db:
             return db.execute("SELECT id, v FROM a ORDER BY id").fetchall()
@@ -197,6 +201,35 @@ def test_a_copy_that_equals_its_source_asks_nothing(shop: Shop, sink: dict[str, 
     shop.copy_and_purge(spec)
     shop.client.run(shop.name, full_refresh=True)
     shop.client.run(spec | EDIT)
+    assert shop.read_copy() == [(2, "new"), (3, "old")]
+
+
+@pytest.mark.parametrize("several", [False, True])
+def test_rows_that_others_added_to_a_full_copy_are_not_dropped_unasked(shop: Shop, *, several: bool) -> None:
+    client = shop.client
+    spec = shop.build_spec(several=several)
+    client.run(spec)
+    shop.change_copy("INSERT INTO a VALUES (9, 'mine')")
+    attempts: list[Callable[[], object]] = [
+        lambda: client.start_run(shop.name, full_refresh=True),
+        lambda: client.control_tasks("run", {"full_refresh": True}, name=shop.name),
+        lambda: client.apply(spec | EDIT),
+        lambda: client.diff(shop.name, repair=True),
+    ]
+    for attempt in attempts:
+        with pytest.raises(Unconfirmed, match="somebody else"):
+            attempt()
+    (loss,) = client.plan_edit(shop.name, spec | EDIT).losses
+    assert [table.split()[0] for table in loss.tables] == ["a"]
+    assert shop.read_copy()[-1] == (9, "mine")
+    client.run(shop.name, full_refresh=True, yes=True)
+    assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+
+
+def test_a_repair_follows_the_deletes_of_the_source_unasked(shop: Shop) -> None:
+    shop.copy_and_purge(shop.build_spec())
+    assert shop.client.diff(shop.name, repair=True).state == "repaired"
+    shop.client.run(shop.name, full_refresh=True)
     assert shop.read_copy() == [(2, "new"), (3, "old")]
 
 

@@ -5,15 +5,16 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Sink, Source
+from collect_node.plugin import Permanent, Source
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, keeps_deleted_rows, read_fingerprint
+from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, is_copy_edited, keeps_deleted_rows
 from node.spec.streams import fill_stream_name, has_placeholder
+from state.facts import StreamPlan
 
 
 class InspectedSink(msgspec.Struct, kw_only=True):
@@ -49,7 +50,8 @@ class TaskInspector:
 
     The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `compare`, to check
     fingerprints; `take_over`, to make the task the owner of foreign destinations; and `discard`, to remove unpublished
-    records. Only the last two change anything.
+    records. Only the last two change anything. With `streams`, a list of `StreamPlan`, only the destinations of these
+    streams are inspected, and the source is not contacted.
     """
 
     def __init__(self, plugins: JobPlugins) -> None:
@@ -57,6 +59,8 @@ class TaskInspector:
 
     async def inspect(self) -> dict[str, object]:
         """Return the `streams`, and `warnings` about data that the source leaves out."""
+        if plans := self._plugins.job.notes.get("streams"):
+            return await self._inspect_copies(msgspec.convert(plans, list[StreamPlan]))
         if self._plugins.captures_changes:
             return await self._inspect_changes()
         source, sizes = await self._plugins.create_source(), {}
@@ -77,6 +81,14 @@ class TaskInspector:
             for stream in streams
         ]
         return {"streams": inspected, "warnings": warnings}
+
+    async def _inspect_copies(self, plans: list[StreamPlan]) -> dict[str, object]:
+        inspected = []
+        for plan in plans:
+            stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
+            sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))]
+            inspected.append(InspectedStream(name=plan.name, sinks=sinks))
+        return {"streams": inspected, "warnings": []}
 
     async def _inspect_changes(self) -> dict[str, object]:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
@@ -121,7 +133,7 @@ class TaskInspector:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
             content = await sink.read_content(task)
             identity = decode_identity(content.history.identity)
-            is_edited = bool(plugins.job.notes.get("compare")) and await _is_edited(sink, task, content, identity)
+            is_edited = bool(plugins.job.notes.get("compare")) and await is_copy_edited(sink, task, content, identity)
             if content.is_foreign and self._plugins.job.notes.get("take_over"):
                 await sink.take_over(task)
             if self._plugins.job.notes.get("discard"):
@@ -136,10 +148,3 @@ class TaskInspector:
             keeps_rows=keeps_deleted_rows(plugins, index),
             is_edited=is_edited,
         )
-
-
-async def _is_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:
-    published = (content.history.generation, content.history.run)
-    if identity is None or identity.fingerprinted != published or not content.has_records:
-        return False
-    return await read_fingerprint(sink, task, identity.fingerprint) not in ("", identity.fingerprint)

@@ -22,6 +22,7 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
+from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
@@ -289,6 +290,14 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
         published = (job.generation, job.sink_run)
         identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
         await sink.write_identity(job.key.task, encode_identity(identity))
+
+
+async def is_copy_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:
+    """Check whether the rows differ from the fingerprint that `store_fingerprint` has stored. False without one."""
+    published = (content.history.generation, content.history.run)
+    if identity is None or identity.fingerprinted != published or not content.has_records:
+        return False
+    return await read_fingerprint(sink, task, identity.fingerprint) not in ("", identity.fingerprint)
 
 
 async def read_fingerprint(sink: Sink, task: str, previous: str) -> str:

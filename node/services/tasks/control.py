@@ -58,7 +58,7 @@ from node.services.tasks.companions import update_companions
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.letter_causes import explain_letters
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
-from node.services.tasks.losses import TaskLosses
+from node.services.tasks.losses import CopyInspections, ReplacedCopies, TaskLosses
 from node.services.tasks.read import LetterCause
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_commands import build_site_command, build_site_refusal, require_same_kind
@@ -141,6 +141,14 @@ class ControlTask(Call[Task], name="control"):
     if_match: int | None = None
 
 
+class FindReplacedCopies(Call[ReplacedCopies | None], name="replaced-copies"):
+    """Any node -> a replica: which copies would this change replace? Answer: see `TaskLosses.find_replaced_copies`."""
+
+    id: str
+    action: str
+    arguments: ControlOptions
+
+
 class StateBody(RequestBody):
     """`cursor`: a value of the incremental field, or a position of the source."""
 
@@ -185,12 +193,51 @@ _DESTROY: dict[str, Any] = {**_ROUTE, "destroys": True}
 _DESTROY_WITH_BODY: dict[str, Any] = {**_ROUTE_WITH_BODY, "destroys": True}
 
 
+class LossQueries:
+    """Finds out what an action would destroy. An action that the task's state forbids destroys nothing."""
+
+    def __init__(self, replicas: Replicas, inspections: CopyInspections) -> None:
+        self._replicas = replicas
+        self._inspections = inspections
+
+    async def fetch_losses(self, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
+        known = await self.fetch_replica_losses(task_id, action, options)
+        return [*known, *await self.fetch_sink_losses(task_id, action, options)]
+
+    async def fetch_replica_losses(self, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
+        """List the losses that a replica knows of. It refuses the action because of these by itself."""
+        slot = (await self._replicas.find_task_id(TaskRef(task_id))).slot
+        check = msgspec.structs.replace(options, confirmed=False, only_checks=True)
+        try:
+            await self._replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
+        except Refused as refused:
+            if not refused.problem.losses and refused.problem.status != 409:
+                raise
+            return refused.problem.losses
+        return []
+
+    async def fetch_sink_losses(self, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
+        """List the losses that only the sink knows of. Asking it may take longer than a replica has for its answer."""
+        if action not in ("replace", "state") and not (options.full_refresh or options.streams):
+            return []
+        slot = (await self._replicas.find_task_id(TaskRef(task_id))).slot
+        copies = await self._replicas.write(slot, FindReplacedCopies(task_id, action, options))
+        return [] if copies is None else await self._inspections.list_losses(copies)
+
+
 class TaskControls:
     tag = "control"
 
     def __init__(
-        self, replicas: Replicas, submits: TaskSubmits, lists: TaskLists, releases: SourceReleases, ask: Ask
+        self,
+        replicas: Replicas,
+        submits: TaskSubmits,
+        lists: TaskLists,
+        releases: SourceReleases,
+        ask: Ask,
+        losses: LossQueries,
     ) -> None:
+        self._losses = losses
         self._replicas, self._submits, self._lists, self._releases = replicas, submits, lists, releases
         self._ask = ask
 
@@ -319,6 +366,9 @@ class TaskControls:
             before = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
         if action == "resume" and before is not None and before.superseded_by:
             await self._require_free_name(before)
+        if not options.confirmed and (losses := await self._losses.fetch_sink_losses(str(task_id), action, options)):
+            known = await self._losses.fetch_replica_losses(str(task_id), action, options)
+            require_confirmation([*known, *losses], confirmed=False)
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
         task = await self._replicas.write(task_id.slot, call)
         after = None if action == "delete" else _select_audited_fields(task)
@@ -338,7 +388,7 @@ class TaskControls:
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
         options = await _read_control_options(request, action, confirmed=confirmed)
-        if not confirmed and (action == "delete" or options.full_refresh or options.accept_sink):
+        if not confirmed and (action == "delete" or options.full_refresh or options.accept_sink or options.streams):
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
         changed = 0
         cursor = None
@@ -373,24 +423,11 @@ class TaskControls:
             if action == "delete":
                 tasks = [task for task in tasks if task.dead_letters or "sites" in task.spec or task.tenant == UPSTREAM]
             for task_losses in await asyncio.gather(
-                *(fetch_losses(self._replicas, task.id, action, options) for task in tasks)
+                *(self._losses.fetch_losses(task.id, action, options) for task in tasks)
             ):
                 losses += task_losses
             if (cursor := page.next) is None:
                 return losses
-
-
-async def fetch_losses(replicas: Replicas, task_id: str, action: str, options: ControlOptions) -> list[Loss]:
-    """Ask a replica what an action would destroy. An action that the task's state forbids destroys nothing."""
-    slot = (await replicas.find_task_id(TaskRef(task_id))).slot
-    check = msgspec.structs.replace(options, confirmed=False, only_checks=True)
-    try:
-        await replicas.write(slot, ControlTask(task_id, action, check, uuid.uuid4().hex))
-    except Refused as refused:
-        if not refused.problem.losses and refused.problem.status != 409:
-            raise
-        return refused.problem.losses
-    return []
 
 
 async def _read_control_options(request: web.Request, action: str, *, confirmed: bool) -> ControlOptions:
@@ -458,6 +495,19 @@ class TaskChanger:
         if call.action == "replace":
             task.warnings += self._list_edit_warnings(reader, before, commands, decode_spec(call.arguments.spec))
         return task
+
+    @handles
+    async def _find_replaced_copies(self, call: FindReplacedCopies) -> ReplacedCopies | None:
+        store = self._store
+        reader = store.open_possibly_deleted_task(call.id)
+        if reader.desired.deleted:
+            return None
+        try:
+            commands = self._list_commands(reader, ControlTask(call.id, call.action, call.arguments, ""), "")
+        except Refused:  # the change itself says what is wrong
+            return None
+        losses = TaskLosses(reader, self._registry)
+        return losses.find_replaced_copies(commands, store.core.steward.leasing, store.core.me)
 
     async def _fetch_sites(self, reader: TaskReader, action: str) -> list[Site]:
         """Return the sites of a task, if the action can take the task away from them."""

@@ -15,8 +15,8 @@ from node.api.route import post
 from node.problems import build_refusal
 from node.services.tasks.control import (
     OTHER_IDENTITY,
+    LossQueries,
     explain_start_over,
-    fetch_losses,
     list_stream_warnings,
     should_start_over,
 )
@@ -34,7 +34,8 @@ from plugins.registry import Registry
 class TaskEdits:
     tag = "control"
 
-    def __init__(self, replicas: Replicas, submits: TaskSubmits, registry: Registry) -> None:
+    def __init__(self, replicas: Replicas, submits: TaskSubmits, registry: Registry, losses: LossQueries) -> None:
+        self._losses = losses
         self._replicas, self._submits, self._registry = replicas, submits, registry
 
     @post(
@@ -69,7 +70,7 @@ class TaskEdits:
             effects=effects if changes else [],
             warnings=warnings,
             starts_over=bool(reloads),
-            losses=await fetch_losses(self._replicas, current.id, "replace", ControlOptions(spec=checked.data)),
+            losses=await self._losses.fetch_losses(current.id, "replace", ControlOptions(spec=checked.data)),
         )
 
     def _list_reloads(self, task: Task, before: TaskSpec, after: TaskSpec) -> list[str]:

@@ -5,21 +5,36 @@ a repeated submit are treated alike: each makes streams start over, and the next
 
 Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror with
 `on_delete = "delete"` do. All other copies keep rows that the source may no longer have.
+
+A plain full copy can also have rows that others added. An ordinary run stops there, but a run that starts over would
+replace them. Only the sink knows of them, so `CopyInspections` asks it before the change.
 """
 
+import uuid
 from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from collect_node.plugin import AppendSink, Source
+from collect_node.plugin import AppendSink, Sink, Source
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import StreamDetail
 from collect_node.site_status import list_backlog_losses
+from gossip.identity import NodeId
+from node.calls import Call, handles
+from node.core.protocol.jobs import JobKey
+from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.stream_state import collect_stream_states
+from node.core.scheduling.task import derive_requirements
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
+from node.execution.jobs.inspection import InspectedStream
+from node.execution.jobs.trial import build_trial_job
 from node.execution.pipeline.sink_check import is_replaced_on_accept, reports_other_writer
+from node.problems import Refused, build_refusal
+from node.runtime.calls import NoAnswer
+from node.service import ServiceHost
 from node.services.tasks.streams import describe_streams
 from node.spec import streams
 from node.spec.effective import decode_spec
@@ -27,6 +42,76 @@ from node.spec.endpoints import describe_endpoint
 from plugins.registry import Registry
 from state import merge
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, StartRun
+from state.facts import StreamPlan
+
+INSPECT_TIMEOUT = 12.0
+"""Seconds. The answer must come before a client gives up."""
+
+
+class InspectCopies(Call[list[str]], name="inspect-copies"):
+    """Any node -> a node that can reach the sink: read the copies of these streams in a worker.
+
+    Answer: the names of the streams whose copies have rows that the task has not written.
+    """
+
+    task: str
+    spec: bytes
+    streams: list[StreamPlan]
+    sink_nodes: tuple[str, ...] = ()
+
+
+class ReplacedCopies(msgspec.Struct, kw_only=True):
+    """The plain full copies that a change would replace.
+
+    `node`: can answer `call`; None if no node can. `tables`: stream -> how a loss names its copy. `has_same_sink`: the
+    change leaves the destination as it is.
+    """
+
+    name: str
+    call: InspectCopies
+    node: NodeId | None
+    tables: dict[str, tuple[str, ...]]
+    has_same_sink: bool
+
+
+class CopyInspections:
+    """Asks sinks whether others have added rows to the copies that a change would replace."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+
+    async def list_losses(self, copies: ReplacedCopies) -> list[Loss]:
+        """A copy that cannot be read counts as a loss. A new destination that cannot be read does not: its run fails."""
+        try:
+            if copies.node is None:
+                raise NoAnswer("no node can reach the sink")
+            names = await self._host.rpc.call_node(copies.node, copies.call, timeout=INSPECT_TIMEOUT + 2)
+            effect = f"{copies.name} would start over and replace its copy, in which somebody else has changed rows"
+        except (NoAnswer, Refused) as error:
+            names = [*copies.tables] if copies.has_same_sink else []
+            effect = (
+                f"{copies.name} would start over and replace its copy, which could not be checked for rows that "
+                f"somebody else has added: {error}"
+            )
+        tables = tuple(table for name in names for table in copies.tables[name])
+        return [Loss(effect=effect, tables=tables)] if tables else []
+
+    @handles
+    async def _inspect_copies(self, call: InspectCopies) -> list[str]:
+        job = msgspec.structs.replace(
+            build_trial_job(call.spec),
+            key=JobKey(call.task, uuid.uuid4().hex, "inspect"),
+            notes={"streams": msgspec.to_builtins(call.streams)},
+            sink_nodes=call.sink_nodes,
+        )
+        report = await self._host.run_in_worker(job, INSPECT_TIMEOUT)
+        if report.state != "done":
+            raise build_refusal(503, "no-node", report.error or "the check was interrupted")
+        return [
+            stream.name
+            for stream in msgspec.convert(report.notes["streams"], list[InspectedStream])
+            if any(sink.can_upsert and sink.content.has_records and sink.content.is_foreign for sink in stream.sinks)
+        ]
 
 
 class TaskLosses:
@@ -43,10 +128,59 @@ class TaskLosses:
         """List what the commands would destroy. `sites`: those that run the task now."""
         if any(isinstance(command, Delete) for command in commands):
             return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
-        specs = [decode_spec(command.spec) for command in commands if isinstance(command, ReplaceSpec)]
-        after = specs[-1] if specs else self._spec
+        after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
         return [*self._list_copy_losses(commands, after), *list_backlog_losses(leaving, {str(self._reader.id)})]
+
+    def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
+        """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
+
+        The files of a folder that others have added are never deleted, so only sinks with tables count.
+        """
+        after = self._find_new_spec(commands)
+        sinks = [self._registry.find_plugin("sink", table["plugin"]) for table in after.sink]
+        has_tables = any(sink and issubclass(sink, Sink) and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
+        if after.sites is not None or self._source.captures_changes or not has_tables:
+            return None
+        plain = [
+            stream
+            for stream in self._list_restarted_streams(self._list_streams(), commands, after)
+            if stream.mode == "full" and self._has_rows(stream) and self._get_write_mode(stream, 0) == "replace"
+        ]
+        if not plain:
+            return None
+        group = self._reader.group
+        candidates = leasing.list_sink_nodes(derive_requirements(after, group.roots, group.origin))
+        node = None
+        sink_nodes: tuple[str, ...] = ()
+        if all(candidates):
+            node = me if me in candidates[0] else candidates[0][0]
+            sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
+        labels = {name: state.plan.label for name, state in collect_stream_states(self._reader.facts).items()}
+        plans = [StreamPlan(stream.name, labels.get(stream.name, "")) for stream in plain]
+        identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
+        return ReplacedCopies(
+            name=self._name,
+            call=InspectCopies(str(self._reader.id), msgspec.json.encode(after), plans, sink_nodes),
+            node=node,
+            tables={stream.name: self._name_tables([stream], after) for stream in plain},
+            has_same_sink=identities[0] == identities[1],
+        )
+
+    def _find_new_spec(self, commands: Sequence[Command]) -> TaskSpec:
+        specs = [decode_spec(command.spec) for command in commands if isinstance(command, ReplaceSpec)]
+        return specs[-1] if specs else self._spec
+
+    def _list_restarted_streams(
+        self, known: Sequence[StreamDetail], commands: Sequence[Command], after: TaskSpec
+    ) -> list[StreamDetail]:
+        patterns = self._list_restarted_patterns(commands, after)
+        return [
+            stream
+            for stream in known
+            if any(streams.matches_stream(pattern, stream.name) for pattern in patterns)
+            and _is_selected(stream.name, after, self._source)
+        ]
 
     def list_letter_losses(self, count: int | None) -> list[Loss]:
         """Describe the deletion of `count` dead letters, or of all."""
@@ -78,20 +212,15 @@ class TaskLosses:
     def _list_copy_losses(self, commands: Sequence[Command], after: TaskSpec) -> Iterator[Loss]:
         patterns = self._list_restarted_patterns(commands, after)
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
-        if not (patterns or takes_over) or not self._list_replaceable_sinks():
+        if not (patterns or takes_over) or not self._list_replaceable_sinks(self._spec):
             return
         known = self._list_streams() if self._spec.sites is None else self._list_site_streams(patterns)
-        restarted = [
-            stream
-            for stream in known
-            if any(streams.matches_stream(pattern, stream.name) for pattern in patterns)
-            and _is_selected(stream.name, after, self._source)
-        ]
+        restarted = self._list_restarted_streams(known, commands, after)
         if kept := [stream for stream in restarted if self._has_rows(stream) and self._keeps_old_rows(stream)]:
             yield Loss(
                 effect=f"{self._name} would start over and replace its copy, with any rows that the source no longer "
                 "has or that others wrote",
-                tables=self._name_tables(kept),
+                tables=self._name_tables(kept, self._spec),
                 rows=self._count_rows(kept),
                 alternative=self._offer_reload(after),
             )
@@ -103,7 +232,7 @@ class TaskLosses:
             ]
             if foreign:
                 effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
-                yield Loss(effect=effect, tables=self._name_tables(foreign))
+                yield Loss(effect=effect, tables=self._name_tables(foreign, self._spec))
 
     def _offer_reload(self, after: TaskSpec) -> str | None:
         if self._reader.desired.deleted or self.explain_reload_obstacle(after):
@@ -146,9 +275,9 @@ class TaskLosses:
     def _get_task_mode(self) -> str:
         return "changes" if self._source.captures_changes else self._spec.mode
 
-    def _list_replaceable_sinks(self) -> list[int]:
+    def _list_replaceable_sinks(self, spec: TaskSpec) -> list[int]:
         """List the indexes of the sinks. A queue, a webhook or a program never takes records back."""
-        plugins = [self._registry.find_plugin("sink", table["plugin"]) for table in self._spec.sink]
+        plugins = [self._registry.find_plugin("sink", table["plugin"]) for table in spec.sink]
         return [index for index, plugin in enumerate(plugins) if not (plugin and issubclass(plugin, AppendSink))]
 
     def _get_write_mode(self, stream: StreamDetail, index: int) -> str:
@@ -159,7 +288,7 @@ class TaskLosses:
 
     def _keeps_old_rows(self, stream: StreamDetail) -> bool:
         """Check whether a copy of the stream keeps rows that were deleted in the source, and a restart drops them."""
-        for index in self._list_replaceable_sinks():
+        for index in self._list_replaceable_sinks(self._spec):
             mode = self._get_write_mode(stream, index)
             if stream.mode not in ("full", "changes"):
                 return True
@@ -195,8 +324,8 @@ class TaskLosses:
             return None
         return sum(stream.rows or 0 for stream in kept) or None
 
-    def _name_tables(self, chosen: Sequence[StreamDetail]) -> tuple[str, ...]:
-        sinks = [describe_endpoint(self._spec.sink[index]) for index in self._list_replaceable_sinks()]
+    def _name_tables(self, chosen: Sequence[StreamDetail], spec: TaskSpec) -> tuple[str, ...]:
+        sinks = [describe_endpoint(spec.sink[index]) for index in self._list_replaceable_sinks(spec)]
         whole = [" of ".join(filter(None, (sink.objects, sink.place))) or sink.system for sink in sinks]
         return tuple(name for stream in chosen for name in ([stream.name] if stream.name else whole))
 

@@ -13,13 +13,14 @@ from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
-from node.services.tasks.control import TaskChanger, TaskControls
+from node.services.tasks.control import LossQueries, TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
 from node.services.tasks.editing import TaskEdits
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
+from node.services.tasks.losses import CopyInspections
 from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
@@ -67,6 +68,8 @@ class TaskService(Service):
         self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), roots)
         self.reads, self.lists = TaskReads(host, replicas, store, roots), TaskLists(host, replicas)
         releases = SourceReleases(host)
+        inspections = CopyInspections(host)
+        losses = LossQueries(replicas, inspections)
         self.parts = (
             self.submits,
             self.submits.upstream,
@@ -75,10 +78,11 @@ class TaskService(Service):
             BulkSubmits(self.submits),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
-            TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local),
+            TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local, losses),
+            inspections,
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),
-            TaskEdits(replicas, self.submits, host.registry),
+            TaskEdits(replicas, self.submits, host.registry, losses),
             TaskStreams(replicas, store, host.registry),
             TaskDiffs(replicas, store, host.registry),
             TaskExports(host.registry, host.rpc, replicas),

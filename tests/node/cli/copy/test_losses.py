@@ -68,6 +68,14 @@ def test_kept_rows_survive_a_refresh_a_plain_copy_a_repair_and_a_reload() -> Non
 
 
 @pytest.mark.usefixtures("_shop")
+def test_a_repair_asks_before_it_deletes_a_row_that_took_the_place_of_another() -> None:
+    read_result("shop.db", "copy.db")
+    run_sql("copy.db", "UPDATE t SET id = 9, name = 'mine' WHERE id = 2")
+    code, message = repair_copy("shop.db", "copy.db")
+    assert (code, "somebody else" in message, run_sql("copy.db", ROWS)) == (2, True, [(1, "a"), (9, "mine")])
+
+
+@pytest.mark.usefixtures("_shop")
 def test_a_repair_neither_unmasks_a_copy_nor_overwrites_its_source() -> None:
     read_result("shop.db", "copy.db", "--set", 'transform=[{"plugin": "fields", "mask": {"name": "redact"}}]')
     before = [run_sql(file, ROWS) for file in ("shop.db", "copy.db")]
