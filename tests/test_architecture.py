@@ -43,7 +43,7 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
-        "playwright",
+        "apprise", "playwright",
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
         "python_calamine", "sqlalchemy", "jwt", "urllib3",
     ),

@@ -13,6 +13,8 @@ _NAME = re.compile(
     r"|(access|auth|api)token",
     re.IGNORECASE,
 )
+MIN_KEY_LENGTH = 16
+"""Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
 
 
 def is_credential(name: str) -> bool:
@@ -51,6 +53,19 @@ def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProbl
     for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):
         if isinstance(parent, dict):
             refuse_url_credentials(parent, f"{pointer}/parent" + f"/{index}" * isinstance(parents, list), problems)
+
+
+def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+    """Report a token in the option `urls`. A crawl stores each address in its records, so no secret can hide it."""
+    urls = table.get("urls")
+    if not isinstance(urls, list):
+        return
+    for index, url in enumerate(urls):
+        for name, value in parse_qsl(str(url).partition("?")[2].partition("#")[0]):
+            is_word = name.lower() == "key" and len(value) < MIN_KEY_LENGTH
+            if is_credential(name) and not is_word:
+                remedy = 'remove it, and send it as headers = {Authorization = {secret = "NAME"}}, or use login'
+                problems.add(f"{pointer}/urls/{index}", f"has the credential {name[:64]} in clear text", remedy=remedy)
 
 
 def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:

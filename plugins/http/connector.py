@@ -91,6 +91,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
 
     async def apply_proxy(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         require_valid_host(request.url.raw_host or "")
+        await rules.check_request(request.url)
         if rules.route.tunnel is not None and connector.is_routed(request.url):
             return await handler(request)
         host = request.url.host or ""
@@ -98,7 +99,6 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
         if own_rules is not rules:  # the socket of a literal address does not know the host for which it is opened
             with contextlib.suppress(ValueError):
                 own_rules.check_address(host, str(ipaddress.ip_address(host)))
-            await rules.check_request(request.url)
         if (proxy := own_rules.find_proxy(host)) is not None:
             request.update_proxy(URL(proxy), None, None)
         return await handler(request)

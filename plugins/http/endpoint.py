@@ -9,7 +9,6 @@ from yarl import URL
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.hosts import has_parent_segment
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
@@ -46,13 +45,9 @@ class EndpointReader:
 
     `home`: the origin for which the task's credentials are meant. A URL from a response may lead to another origin.
     Such a request carries no credentials, parameters or body.
-    `base`: the URL of the task's connection, if any. No placeholder may lead to another path of that server.
     """
 
-    def __init__(
-        self, endpoint: Endpoint, options: HttpOptions, client: HttpClient, home: URL | None, *, base: str = ""
-    ) -> None:
-        self._base = URL(base) if base else None
+    def __init__(self, endpoint: Endpoint, options: HttpOptions, client: HttpClient, home: URL | None) -> None:
         self._endpoint, self._options, self._client, self._home = endpoint, options, client, home
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
         self._paging = Paginator(endpoint)
@@ -91,17 +86,9 @@ class EndpointReader:
             rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
             raise Permanent(f"{error}; if this means that there are no records, set {rule}", code=error.code) from None
 
-    def _require_below_base(self, url: URL) -> None:
-        if self._base is None or not is_same_origin(self._base, url) or not (folder := self._base.path.rstrip("/")):
-            return
-        if not f"{url.path}/".startswith(f"{folder}/") or has_parent_segment(url.raw_path):
-            problem = f"url: the path {url.path[:200]!r} lies outside the connection, which is {self._base}"
-            raise Permanent(f"{problem}; use a connection whose URL covers it", code="url")
-
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
         endpoint, options = self._endpoint, self._options
         url = URL(render_url(endpoint.url, values))
-        self._require_below_base(url)
         bare = HttpRequest(
             method=endpoint.method,
             url=url,

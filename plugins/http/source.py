@@ -83,7 +83,7 @@ class HttpSource(Source[HttpOptions]):
         levels = []
         for endpoint in self.options.endpoints:
             home = parse_origin(endpoint.url) or home
-            levels.append(EndpointReader(endpoint, self.options, client, home, base=context.connection_url))
+            levels.append(EndpointReader(endpoint, self.options, client, home))
         self._levels = NestedEndpoints(levels, find_placeholders(self.options.add_fields))
         self._host = None if home is None else home.host
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -10,7 +11,15 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
-from plugins.net import Route, SocketOpener, describe_os_error, explain_certificate_error, get_route, is_command
+from plugins.net import (
+    Route,
+    SocketOpener,
+    describe_os_error,
+    explain_certificate_error,
+    get_route,
+    is_command,
+    resolve_host,
+)
 from plugins.option_decoding import find_nearest_name
 from plugins.tls import create_client_context, join_client_files, open_as_file
 
@@ -18,7 +27,6 @@ if TYPE_CHECKING:
     from pymongo import AsyncMongoClient
     from pymongo.asynchronous.collection import AsyncCollection
     from pymongo.asynchronous.database import AsyncDatabase
-    from pymongo.server_description import ServerDescription
 
 Collection: TypeAlias = "AsyncCollection[dict[str, Any]]"
 Database: TypeAlias = "AsyncDatabase[Any]"
@@ -27,6 +35,8 @@ INTERNAL_PREFIX = "_collect_"
 """Prefix of the collections in which sinks keep their state."""
 CONNECT_TIMEOUT_MS = 10_000
 """Milliseconds to look for a server that answers."""
+_REFUSAL = re.compile(r"\[refused: (.*?)\] \(configured timeouts")
+"""Finds, in the driver's description of the servers, why a connection to one of them was not allowed."""
 
 AUTHENTICATION_FAILED, UNAUTHORIZED, TOKEN_NOT_FOUND, HISTORY_LOST = 18, 13, 280, 286
 PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
@@ -79,7 +89,6 @@ class MongoConnection:
         self._route = get_route(network)
         self._network = None if self._route.tunnel else network  # a tunnel checks its targets itself
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
-        self._checks: dict[tuple[str, int | None], asyncio.Task[object]] = {}
 
     async def get_client(self) -> "AsyncMongoClient[dict[str, Any]]":
         if self._client is None:
@@ -90,8 +99,9 @@ class MongoConnection:
                 parsed = await parse_uri(self._options.url)
             except ValueError as error:
                 raise Permanent(f"url: {error}", code="options") from None
-            for address in parsed["nodelist"] if self._network else ():
-                await self._start_host_check(address)
+            if self._network is not None:
+                for host, port in parsed["nodelist"]:
+                    await self._network.check_host(host, port or 0)
             defaults: dict[str, Any] = {
                 "appname": "collect-node",
                 "connectTimeoutMS": CONNECT_TIMEOUT_MS,
@@ -99,27 +109,13 @@ class MongoConnection:
                 "socketTimeoutMS": self._options.timeout * 1000,
                 "w": "majority",
                 "journal": True,
-                "server_selector": self._select_allowed_servers if self._network else None,
             }
             own = {name: value for name, value in defaults.items() if name not in parsed["options"]}
             if self._route.tunnel is not None or is_command(self._network):
                 await _probe_servers(parsed["nodelist"], self._route.tunnel)
-            with _build_route_options(self._route) as routed:
+            with _build_route_options(self._route, self._network) as routed:
                 self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own, **routed)
         return self._client
-
-    def _start_host_check(self, address: tuple[str, int | None]) -> asyncio.Task[object]:
-        assert self._network is not None
-        if address not in self._checks:
-            self._checks[address] = asyncio.create_task(self._network.check_host(address[0], address[1] or 0))
-        return self._checks[address]
-
-    def _select_allowed_servers(self, servers: "list[ServerDescription]") -> "list[ServerDescription]":
-        """Keep the checked servers, since a replica set can name any host. The driver asks again if there are none."""
-        checked = [server for server in servers if self._start_host_check(server.address).done()]
-        for server in checked:
-            self._start_host_check(server.address).result()
-        return checked
 
     async def get_database(self) -> Database:
         return (await self.get_client()).get_default_database()
@@ -152,9 +148,6 @@ class MongoConnection:
         client, self._client = self._client, None
         if client is not None:
             await client.close()
-        checks, self._checks = self._checks, {}
-        for check in checks.values():
-            check.cancel()
 
 
 async def _probe_servers(seeds: list[tuple[str, int]], tunnel: SocketOpener | None) -> None:
@@ -177,13 +170,14 @@ async def _probe_servers(seeds: list[tuple[str, int]], tunnel: SocketOpener | No
 
 
 @contextlib.contextmanager
-def _build_route_options(route: Route) -> Iterator[dict[str, Any]]:
-    """Yield the driver's options for the tunnel and the TLS files. The files exist until the block ends."""
+def _build_route_options(route: Route, network: Network | None) -> Iterator[dict[str, Any]]:
+    """Yield the driver's options for the network, the tunnel and the TLS files, which exist until the block ends."""
     options: dict[str, Any] = {}
     with contextlib.ExitStack() as files:
-        if route.tunnel is not None:
-            options["driver"] = _install_tunnel_hook()("collect-node")
+        if route.tunnel is not None or network is not None:
+            options["driver"] = _install_socket_hook()("collect-node")
             options["driver"].tunnel = route.tunnel
+            options["driver"].network = network
         if route.tls is not None:
             create_client_context(route.tls)  # explains an invalid file
             if route.tls.ca:
@@ -194,29 +188,36 @@ def _build_route_options(route: Route) -> Iterator[dict[str, Any]]:
 
 
 @functools.cache
-def _install_tunnel_hook() -> Any:
-    """Make the driver take its sockets from a tunnel, for which it has no option.
+def _install_socket_hook() -> Any:
+    """Make the driver use a tunnel, or connect only to checked addresses. It has no option for either.
 
+    A replica set can name any host as a member, and the driver contacts each.
     Returns a class for the option `driver`, the only object that the driver passes to all connections of a client.
     """
     from pymongo import pool_shared
     from pymongo.driver_info import DriverInfo
 
-    class TunneledDriver(DriverInfo):
-        tunnel: SocketOpener
+    class RoutedDriver(DriverInfo):
+        tunnel: SocketOpener | None
+        network: Network | None
 
     connect_directly = pool_shared._async_create_connection  # noqa: SLF001 -- see above
 
     async def connect(address: Any, options: Any) -> Any:
-        if not isinstance(options.driver, TunneledDriver):
+        if not isinstance(options.driver, RoutedDriver):
             return await connect_directly(address, options)
         try:
-            return await options.driver.tunnel.open_socket(*address)
+            if options.driver.tunnel is not None:
+                return await options.driver.tunnel.open_socket(*address)
+            host, port = address
+            return await connect_directly((await resolve_host(options.driver.network, host, port), port), options)
+        except Permanent as error:
+            raise OSError(f"[refused: {error}]") from None
         except CollectError as error:
             raise OSError(str(error)) from None
 
     pool_shared._async_create_connection = connect  # noqa: SLF001 -- see above
-    return TunneledDriver
+    return RoutedDriver
 
 
 @contextlib.contextmanager
@@ -264,6 +265,8 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
     if (known := explain_certificate_error(server, text) or _explain_refused_write(error, options)) is not None:
         return known
     match error:
+        case errors.ServerSelectionTimeoutError() if refusal := _REFUSAL.search(str(error).replace("\\", "")):
+            return Permanent(f"{server}: {refusal[1]}", code="network")
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]
             return Retryable(

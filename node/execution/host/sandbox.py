@@ -7,11 +7,12 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.hosts import is_allowed_host, normalize_host
+from collect_node.plugin.hosts import has_parent_segment, is_allowed_host, normalize_host
 from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
+from plugins.http.fetch import is_same_origin
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules, Route, require_valid_host
 
@@ -71,6 +72,7 @@ class ConnectionRules(NetworkRules):
         super().__init__(**usual.arguments)
         self.name, spec = connection.info.name, connection.spec
         self._ssh = spec.ssh
+        self._base = URL(spec.url) if spec.url.startswith(("http://", "https://")) else None
         self._usual, self._endpoints = usual, list_endpoints(spec)
         self._servers, self._sign_in_urls = list_servers(spec), list_sign_in_urls(spec)
         granted = connection.info.granted and node.arguments["connection_grants"]
@@ -90,13 +92,24 @@ class ConnectionRules(NetworkRules):
         return self._own if self._is_own_endpoint(host, port) else self._usual
 
     async def check_request(self, url: URL) -> None:
-        """Keep links and redirects from using the grant of the SSH server, or of other pages of the sign-in server."""
+        """Keep placeholders, links and redirects below the connection's URL.
+
+        They also may not use the grant of the SSH server, or that of other pages of the sign-in server.
+        """
         host, port = normalize_host(url.raw_host or "", http=True), url.port or 0
-        if (host, port) in self._servers or not self._is_own_endpoint(host, port):
+        if any((page.origin(), page.path) == (url.origin(), url.path) for page in map(URL, self._sign_in_urls)):
             return
-        is_sign_in = any((at.origin(), at.path) == (url.origin(), url.path) for at in map(URL, self._sign_in_urls))
-        if not is_sign_in and self._usual.find_proxy(host) is None:
+        if (host, port) in self._servers or (self._base is not None and is_same_origin(self._base, url)):
+            self._require_below_base(url)
+        elif self._is_own_endpoint(host, port) and self._usual.find_proxy(host) is None:
             await self._usual.check_host(host, port)
+
+    def _require_below_base(self, url: URL) -> None:
+        if self._base is None or not (folder := self._base.path.rstrip("/")):
+            return
+        if not f"{url.path}/".startswith(f"{folder}/") or has_parent_segment(url.raw_path):
+            problem = f"url: the path {url.path[:200]!r} lies outside the connection, which is {self._base}"
+            raise Permanent(f"{problem}; use a connection whose URL covers it", code="url")
 
     def check_address(self, host: str, address: str) -> None:
         self._usual.check_address(host, address)

@@ -1,12 +1,13 @@
 """Delivers one message to one receiver.
 
 Only mesh admins configure receivers, so receivers may be in private networks, which tasks can reach only with
-`[network] allow`. The other `[network]` keys still apply, except to Apprise.
+`[network] allow`. The other `[network]` keys still apply, except `ca_file` to Apprise.
 """
 
 import asyncio
 import base64
 import importlib.util
+import os
 import ssl
 import sys
 from datetime import UTC, datetime
@@ -34,11 +35,8 @@ PRIVATE_NETWORKS = (
     "::1/128",
     "fc00::/7",
 )
-APPRISE_SCRIPT = (
-    "import apprise, json, sys; url, message = json.load(sys.stdin); "
-    "sys.exit(not apprise.Apprise(url).notify(**message))"
-)
-"""Apprise runs in its own process because it takes 37 MB. The URL goes via stdin, where other users cannot see it."""
+APPRISE_VARIABLES = ("PATH", "LANG", "TZ", "PYTHONPATH", "SSL_CERT_FILE", "SSL_CERT_DIR", "REQUESTS_CA_BUNDLE")
+"""All that Apprise gets of the environment, so that it takes no proxy and no credentials from there."""
 
 
 class DeliveryError(Exception):
@@ -79,7 +77,7 @@ class AlertSender:
 
     async def _dispatch_message(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> None:
         if receiver.kind == "apprise":
-            await _send_with_apprise(url, message)
+            await _send_with_apprise(url, message, self._rules)
             return
         address, headers = receiver.parse_url(url), _build_headers(receiver.user, password)
         if receiver.kind == "email":
@@ -131,15 +129,20 @@ def _build_headers(user: str | None, password: str) -> dict[str, str]:
     return {"Content-Type": "application/json"} | ({"Authorization": authorization} if password else {})
 
 
-async def _send_with_apprise(url: str, message: AlertMessage) -> None:
+async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRules) -> None:
     if importlib.util.find_spec("apprise") is None:
         raise DeliveryError("Apprise is not installed; run `pip install '.[notify]'` in the clone on every host")
     kind = "success" if message.alert.state == "resolved" else "failure"
-    payload = msgspec.json.encode([url, {"title": message.subject, "body": message.text, "notify_type": kind}])
+    content = {"title": message.subject, "body": message.text, "notify_type": kind}
+    payload = msgspec.json.encode([url, content, rules.arguments])
+    environment = {name: os.environ[name] for name in APPRISE_VARIABLES if name in os.environ} | {"NETRC": os.devnull}
+    if rules.proxy:
+        environment |= {"http_proxy": rules.proxy, "https_proxy": rules.proxy, "no_proxy": ",".join(rules.no_proxy)}
     pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
+    command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.apprise_process")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-c", APPRISE_SCRIPT, stdin=pipe, stdout=devnull, stderr=devnull
+        *command, stdin=pipe, stdout=devnull, stderr=devnull, env=environment
     )
     try:
         await process.communicate(payload)
@@ -147,4 +150,6 @@ async def _send_with_apprise(url: str, message: AlertMessage) -> None:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        raise DeliveryError("Apprise could not send it; `apprise -vv -b test URL` tells why")
+        raise DeliveryError(
+            "Apprise could not send it; unless [network] refuses the address, `apprise -vv -b test URL` tells why"
+        )

@@ -6,8 +6,8 @@ a repeated submit are treated alike: each makes streams start over, and the next
 Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror with
 `on_delete = "delete"` do. All other copies keep rows that the source may no longer have.
 
-A plain full copy can also have rows that others added. An ordinary run stops there, but a run that starts over would
-replace them. Only the sink knows of them, so `CopyInspections` asks it before the change.
+A plain full copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
+before a change that starts the copy over.
 """
 
 import uuid
@@ -81,7 +81,7 @@ class CopyInspections:
         self._host = host
 
     async def list_losses(self, copies: ReplacedCopies) -> list[Loss]:
-        """A copy that cannot be read counts as a loss. A new destination that cannot be read does not: its run fails."""
+        """A copy that cannot be read counts as a loss. Such a new destination does not: its run fails."""
         try:
             if copies.node is None:
                 raise NoAnswer("no node can reach the sink")

@@ -16,7 +16,7 @@ from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_patte
 from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
 from plugins.files.stores.ranged import open_range_reader
-from plugins.net import explain_certificate_error, resolve_host
+from plugins.net import NetworkRules, explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
@@ -78,40 +78,44 @@ BucketOptions = S3 | Azure | Gcs
 
 
 async def check_network(context: PluginContext, options: BucketOptions) -> str:
-    """Return the checked IP address of a store without TLS. Raises Permanent if the node may not connect to it.
+    """Return the URL through which all requests must go. Raises Permanent if the node may not connect to the store.
 
-    With TLS it returns "": obstore cannot connect to an address separately from the host name, and the certificate
-    authenticates the server.
+    That is the proxy of `[network]`, or else the checked IP address of a store without TLS. With TLS it returns "":
+    obstore cannot connect to an address separately from the host name, and the certificate authenticates the server.
     """
+    from yarl import URL
+
     if isinstance(options, Azure):
         options.check_credentials()
-    parts, (host,) = urlsplit(options.url), parse_hosts(options.url)
-    if parts.scheme == "http":
-        return await resolve_host(context.network, host, parts.port or 80)
-    if context.network is not None:
-        await context.network.check_host(host, parts.port or 443)
+    url = URL(options.url)
+    (host,) = parse_hosts(options.url)
+    network = context.network
+    if isinstance(network, NetworkRules) and (
+        proxy := network.get_endpoint_rules(host, url.port or 0).find_proxy(host)
+    ):
+        return proxy
+    if url.scheme == "http":
+        return str(url.origin().with_host(await resolve_host(network, host, url.port or 80)))
+    if network is not None:
+        await network.check_host(host, url.port or 443)
     return ""
 
 
-def _pin_to_endpoint(url: str, address: str) -> "ClientConfig":
-    """Build client options that keep all requests at this store.
+def _pin_to_endpoint(url: str, gateway: str) -> "ClientConfig":
+    """Build client options that keep all requests at this store. `gateway`: the result of `check_network`.
 
     obstore follows every redirect, even to a refused address, and has no option to stop that. So the store becomes the
-    proxy for all other hosts. A proxy from the environment stays, and must guard the network itself.
+    proxy for all other hosts. With a proxy of its own, obstore also ignores those in the environment.
     """
-    from urllib.request import getproxies, proxy_bypass
-
     from yarl import URL
 
-    parts, (host,) = urlsplit(url), parse_hosts(url)
-    plain = parts.scheme == "http"
-    if getproxies().keys() & {parts.scheme, "all"} and not proxy_bypass(host):
-        return {"allow_http": plain}
+    (host,) = parse_hosts(url)
+    plain = urlsplit(url).scheme == "http"
     # An exclusion also covers the names below the host. Only TLS proves that they belong to the store.
     return {
         "allow_http": plain,
-        "proxy_url": str(URL(url).origin().with_host(address or host)),
-        "proxy_excludes": "" if plain else host,
+        "proxy_url": gateway or str(URL(url).origin().with_host(host)),
+        "proxy_excludes": "" if plain or gateway else host,
     }
 
 
@@ -123,7 +127,7 @@ class Bucket:
     delete_batch = 1000
     """The most objects that one request deletes."""
 
-    def __init__(self, path: str, options: BucketOptions, address: str) -> None:
+    def __init__(self, path: str, options: BucketOptions, gateway: str) -> None:
         scheme, _, rest = path.partition("://")
         authority, _, self.path = rest.partition("/")
         self.name, self.base = authority.partition("@")[0], f"{scheme}://{authority}/"
@@ -132,7 +136,7 @@ class Bucket:
         self.store = options.create_client(
             self.name,
             client_options={
-                **_pin_to_endpoint(options.url, address),
+                **_pin_to_endpoint(options.url, gateway),
                 "timeout": REQUEST_TIMEOUT,
                 "connect_timeout": timedelta(seconds=10),
             },
@@ -187,7 +191,7 @@ class Bucket:
         return None if status else Retryable(unreachable, code="unreachable")
 
 
-def build_storage_options(options: S3 | Azure, address: str) -> dict[str, str]:
+def build_storage_options(options: S3 | Azure, gateway: str) -> dict[str, str]:
     """Return the options for a library that has its own copy of obstore's client, as deltalake does."""
     if isinstance(options, S3):
         place = {"aws_endpoint_url": options.url, "aws_region": options.region}
@@ -197,15 +201,15 @@ def build_storage_options(options: S3 | Azure, address: str) -> dict[str, str]:
         place = {"azure_storage_endpoint": options.url, "azure_storage_account_name": options.account or "account"}
         keys = {"azure_storage_account_key": options.account_key, "sas_token": options.sas_token.rpartition("?")[2]}
     signing = keys if any(keys.values()) else {"skip_signature": "true"}
-    settings = {**place, **signing, **_pin_to_endpoint(options.url, address)}
+    settings = {**place, **signing, **_pin_to_endpoint(options.url, gateway)}
     return {name: str(value) for name, value in settings.items() if value}
 
 
 class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
-    def __init__(self, path: str, options: BucketOptions, address: str = "") -> None:
-        self._path, self._bucket = path, Bucket(path, options, address)
+    def __init__(self, path: str, options: BucketOptions, gateway: str = "") -> None:
+        self._path, self._bucket = path, Bucket(path, options, gateway)
         self._pattern = self._bucket.path
         self._prefix = get_fixed_prefix(self._pattern)
 

@@ -141,26 +141,43 @@ class _SftpSession(SshSession):
 class SftpServer:
     """A connection. `base`: the URL of the folder to which paths are relative. `path`: what follows it in the URL.
 
+    `connection_url`: that of the task's connection, if any. No symbolic link may lead out of its folder.
     Methods block. They raise FileNotFoundError, and CollectError for all else.
     """
 
-    def __init__(self, url: str, options: Sftp, address: str) -> None:
+    def __init__(self, url: str, options: Sftp, address: str, connection_url: str = "") -> None:
         server, self.base, self.path = parse_sftp_url(url)
         credentials = {name: value or None for name, value in msgspec.structs.asdict(options).items()}
         credentials["host_key"] = "\n".join(_HOST_KEY.findall(options.host_key))
         self._key = msgspec.structs.replace(server, **credentials), address or server.host
         self._top = "./" if self.base.endswith("/~/") else "/"
+        self._connection_url = connection_url
 
     def call(self, path: str, function: "Callable[[SFTPClient, str], Awaitable[Result]]", action: str) -> Result:
         """Call a function with the client and the server's name for a path. `action`: such as "read", for errors."""
         loop, sessions = _start_loop(os.getpid())
 
+        async def call_inside_folder(client: "SFTPClient") -> Result:
+            await self._require_inside_connection(client, path)
+            return await function(client, self.locate(path))
+
         async def call_in_session() -> Result:
             session = sessions.get(self._key) or sessions.setdefault(self._key, _SftpSession(*self._key))
-            return await session.call(lambda client: function(client, self.locate(path)))
+            return await session.call(call_inside_folder)
 
         with self._translate_errors(path, action):
             return asyncio.run_coroutine_threadsafe(call_in_session(), loop).result()
+
+    async def _require_inside_connection(self, client: "SFTPClient", path: str) -> None:
+        if not self._connection_url:
+            return
+        folder = self.locate(parse_sftp_url(self._connection_url)[2])
+        if folder == "/":
+            return
+        top, target = await asyncio.gather(_resolve_links(client, folder), _resolve_links(client, self.locate(path)))
+        if not f"{target}/".startswith(f"{top.rstrip('/')}/"):
+            problem = f"{self.base}{path} lies outside the connection, because a symbolic link leads elsewhere"
+            raise Permanent(f"{problem}; remove the link, or use a connection whose URL covers its target", code="path")
 
     def locate(self, path: str) -> str:
         return self._top + path
@@ -221,11 +238,25 @@ class SftpServer:
             raise Retryable(f"{where}: the server answers {error.reason!r}, so {cause}", code="disk-full") from None
 
 
+async def _resolve_links(client: "SFTPClient", path: str) -> str:
+    """Return the real path on the server. Its last parts need not exist."""
+    import asyncssh
+
+    try:
+        return str(await client.realpath(path))
+    except (asyncssh.SFTPNoSuchFile, asyncssh.SFTPNoSuchPath):
+        parent, slash, name = path.rstrip("/").rpartition("/")
+        if not slash:
+            raise
+        return f"{(await _resolve_links(client, parent or '/')).rstrip('/')}/{name}"
+
+
 async def open_server(context: PluginContext, url: str, options: Sftp) -> SftpServer:
     """Raises CollectError if the node may not connect to the server."""
     options.check_complete()
     server = parse_sftp_url(url)[0]
-    return SftpServer(url, options, await resolve_host(context.network, server.host, server.port))
+    address = await resolve_host(context.network, server.host, server.port)
+    return SftpServer(url, options, address, context.connection_url)
 
 
 class SftpFiles(FileLocation):

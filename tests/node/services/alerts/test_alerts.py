@@ -275,6 +275,10 @@ async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.M
     message = AlertMessage(alert, "phone", "mesh", "http://page")
     async with serve_inbox() as inbox:
         url = inbox.url.replace("http", "json")
+        monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
+        denying = AlertSender(Secrets(None), NetworkRules(deny=["127.0.0.0/8"]))
+        with pytest.raises(DeliveryError, match="could not send"):
+            await denying.deliver_message(Receiver(kind="apprise", url=url), message)
         await courier.deliver_message(Receiver(kind="apprise", url=url), message)
         with pytest.raises(DeliveryError, match="could not send"):
             await courier.deliver_message(Receiver(kind="apprise", url=f"{url}/broken"), message)

@@ -53,6 +53,31 @@ async def test_a_placeholder_cannot_leave_its_connection(owner: AsyncClient, url
     assert set(paths) == {"/shop1/list"}
 
 
+@pytest.mark.parametrize("step", ["redirect", "link", "file"])
+async def test_a_server_cannot_lead_out_of_the_connection(owner: AsyncClient, step: str) -> None:
+    paths = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        paths.append(request.path)
+        if step == "link":
+            return web.json_response([{"id": 1}], headers={"Link": '</shop2/all>; rel="next"'})
+        return web.Response(status=302, headers={"Location": "/shop2/all"})
+
+    async with test_utils.RawTestServer(answer) as server:
+        await owner.request("PUT", "/v1/connections/api", dict, body=encode({"url": str(server.make_url("/shop1"))}))
+        source = {"connection": "api", "path" if step == "file" else "url": "list.csv" if step == "file" else "list"}
+        assert "lies outside the connection" in str(await run_and_get_error(owner, {"source": source, **DISCARD}))
+    assert {path.rpartition("/")[0] for path in paths} == {"/shop1"}
+
+
+async def test_a_token_in_the_url_of_a_crawl_is_refused(owner: AsyncClient) -> None:
+    source = {"plugin": "crawl", "urls": ["https://example.org/?key=shoes", "https://example.org/?token=t0ps3cret"]}
+    with pytest.raises(ProblemError, match="has the credential token") as refused:
+        await owner.submit_task({"source": source, **DISCARD})
+    assert "credential key" not in str(refused.value)
+    assert b"t0ps3cret" not in encode(refused.value.problem)
+
+
 def write_delta_log(folder: Path, name: str, action: dict[str, Any]) -> None:
     schema = {"type": "struct", "fields": [{"name": "id", "type": "long", "nullable": True, "metadata": {}}]}
     features = ["deletionVectors", "v2Checkpoint"]
