@@ -9,7 +9,7 @@ A part is a top-level key, a key of a section, an option of the source or the si
 - If both sides changed a part, one wins it. If the merged task is invalid, one side wins everything.
 - A side that started the task over beats one that did not; otherwise the later edit wins. The generation is the sum of
   all edits, so a merge starts a task over only if an editor confirmed that, and never reverts the reason for it.
-- The masks and dropped fields of the losing side are kept; see `masks`.
+- The masks, dropped fields and excluded tables of the losing side are kept; see `masks`.
 """
 
 import functools
@@ -23,7 +23,7 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import EffectiveSpec, LostChange, decode_spec, merge_section
-from node.spec.masks import keep_masks
+from node.spec.masks import keep_exclusions, keep_masks
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS, drop_default_sections
@@ -152,6 +152,8 @@ class _ThreeWayMerge:
             value = self._loser.get(part)
             if part[-1] == "transform" and part[0] in ("transform", "streams"):
                 parts[part] = keep_masks(parts.get(part) or [], value or []) or None
+            elif reason == SAME_PART:
+                parts[part] = keep_exclusions(part, parts.get(part), value)
             if parts.get(part) != value:
                 edited_ms = self._changed_ms.get(part[0], 0) if self._edit_wins else 0
                 self.lost.append(LostChange(".".join(part), value, edited_ms or self._edit.at_ms, reason))

@@ -2,6 +2,9 @@
 
 They are added as further steps at the end, so the steps of the winner see the records that they were written for.
 A name that does not bind there stops the table, as any other name does.
+
+A transform of another package may hide fields too, and a replica that lacks the package cannot tell. So it is carried
+over, unless the winner uses the same plugin: running it twice could change the values twice.
 """
 
 from dataclasses import dataclass, field
@@ -51,11 +54,25 @@ class _Protections:
 
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
     """Return the transforms of the winner, followed by steps that hide the fields which only the loser hides."""
-    steps = list(winner)
+    known = {"fields", "schema", *(step["plugin"] for step in winner)}
+    steps = [*winner, *(step for step in loser if step["plugin"] not in known)]
     for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
         if options := _build_missing_options(_trace_fields(steps, stream), _trace_fields(loser, stream)):
             steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})
     return steps
+
+
+def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
+    """Return the winner's value of an option, narrowed so that it leaves out the tables and columns of both edits."""
+    if part[0] == "streams" and part[-1] == "skip":
+        return True if loser is True else winner
+    if not isinstance(loser, list) or not isinstance(winner, list | None):
+        return winner
+    if part == ("source", "exclude"):
+        return [*dict.fromkeys([*(winner or ()), *loser])]
+    if part == ("sink", "columns") and loser:
+        return [name for name in winner or loser if name in loser] or winner
+    return winner
 
 
 def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:
