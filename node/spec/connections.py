@@ -573,6 +573,20 @@ def iter_credential_forms(value: str) -> Iterator[str]:
                 yield from filter(None, [password or user])  # some APIs take their key as the user
 
 
+def list_api_credentials(connection: Connection) -> list[str]:
+    """List the credentials that the server of an HTTP connection may repeat in its responses."""
+    if not connection.spec.url.startswith(("http://", "https://")):
+        return []
+    credentials: list[str] = []
+
+    def collect_credential(value: str) -> str:
+        credentials.extend(iter_credential_forms(value))
+        return ""
+
+    add_credentials({}, connection, collect_credential)
+    return credentials
+
+
 def iter_tunnel_secrets(spec: ConnectionSpec) -> Iterator[str]:
     """Yield the credentials that are not options of the plugin."""
     ssh = (spec.ssh.password, spec.ssh.passphrase, spec.ssh.private_key) if spec.ssh else ()

@@ -13,7 +13,9 @@ from node.spec.streams import PLACEHOLDER
 OWN_TABLES = "would write into the tables that the source"
 OWN_TABLES_REMEDY = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}
-_PARENTHESES = re.compile(r"\([^()]*\)")
+_PARENTHESES = re.compile(r"(\w*)\s*\(([^()]*)\)")
+_BEFORE_ROWS = ("", "from", "join", "lateral", "as", "materialized", "union", "all", "distinct", "except", "intersect")
+"""The words before a subquery that gives the rows of the result. "": a comma or another parenthesis."""
 _QUERY_TABLE = re.compile(r"""\b(?:from|join)\s+(?:["`]?(\w+)["`]?\.)?["`]?(\w+)""", re.IGNORECASE)
 
 
@@ -32,12 +34,13 @@ def writes_into_source(
 def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
     """List the tables of an SQL source that have the name of the sink's table, as (schema, name, name in the sink).
 
-    Empty names stand for all tables. Subqueries do not count, because they may look up what the sink already has.
+    Empty names stand for all tables. Subqueries count in FROM and in WITH. Those in a condition do not, because they
+    may look up what the sink already has.
     """
     tables = [(source.get("schema"), source.get("table") or PLACEHOLDER)]
     if query := source.get("query"):
         while _PARENTHESES.search(query):
-            query = _PARENTHESES.sub(" ? ", query)
+            query = _PARENTHESES.sub(_unwrap_subquery, query)
         tables = [(schema or None, name) for schema, name in _QUERY_TABLE.findall(query)]
     namesakes = []
     for schema, name in tables:
@@ -45,6 +48,14 @@ def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | N
         if written.lower() == name.lower():
             namesakes.append((schema, name.replace(PLACEHOLDER, ""), written.replace(PLACEHOLDER, "")))
     return namesakes
+
+
+def _unwrap_subquery(match: re.Match[str]) -> str:
+    """Return the text of a subquery that gives rows, and a question mark for any other parentheses."""
+    word = match[1]
+    before = match.string[: match.start()].rstrip()
+    is_operand = word.lower() in ("", "all") and before[-1:] not in ("", ",", "(") and not before[-1].isalnum()
+    return f"{word} ? {match[2]} " if word.lower() in _BEFORE_ROWS and not is_operand else f"{word} ? "
 
 
 def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:

@@ -122,6 +122,17 @@ async def test_a_table_without_transactions_is_reported(client: AsyncClient, nod
     assert (await run_again(client, task)).warnings == []
 
 
+async def test_a_mirror_without_transactions_is_reported(client: AsyncClient, mariadb: str) -> None:
+    origin = ScratchDatabase(mariadb)
+    copy = ScratchDatabase(mariadb)
+    origin.run(*PEOPLE)
+    copy.run(f"{PEOPLE[0]} ENGINE = MyISAM")
+    source = {"plugin": "mysql-changes", "url": origin.url, "idle_timeout": 0.1}
+    sink = {"plugin": "sql", "url": copy.url, "table": "{stream}"}
+    task = await run_task(client, mode="incremental", source=source, sink=sink)
+    assert "has the engine MyISAM" in str(task.warnings), task
+
+
 @pytest.mark.parametrize(
     ("paging", "fault", "expected"),
     [("offset", "", ""), ("offset", "delete", "total fell"), ("cursor", "", ""), ("cursor", "stop", "ended after 6")],

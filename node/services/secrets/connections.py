@@ -33,9 +33,17 @@ from node.problems import Refused, build_not_found, build_refusal, build_validat
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
-from node.spec.connections import Connection, build_connection, list_lost_options, make_connection_key, patch_connection
+from node.spec.connections import (
+    Connection,
+    build_connection,
+    list_api_credentials,
+    list_lost_options,
+    make_connection_key,
+    patch_connection,
+)
 from node.spec.problems import MASK, find_closest_word
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
+from plugins.masking import MIN_LENGTH_IN_DATA
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""
@@ -198,6 +206,11 @@ class ConnectionRoutes:
         info, warnings = await self._compare_with_last_version(connection.info, same_database=same_database)
         if before is not None and before.granted and not info.granted:
             warnings.append("an admin of the whole mesh had added it; now it reaches only the networks of the tenant")
+        if any(len(value) < MIN_LENGTH_IN_DATA for value in list_api_credentials(connection)):
+            warnings.append(
+                f"a credential has fewer than {MIN_LENGTH_IN_DATA} characters, so it is not masked if the server "
+                "repeats it in its data; use a longer one"
+            )
         known_nodes = {facts.name for facts in self._host.node_facts.values()}.union(self._host.list_dead_nodes())
         if unknown := ", ".join(sorted(set(info.limited_to) - known_nodes)):
             warnings.append(f"the mesh has no node named {unknown}; one that joins with that name gets the connection")

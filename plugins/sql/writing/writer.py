@@ -189,8 +189,10 @@ class ShardWriter(SinkPart):
             self.schemas.check_column_names(name, ())
             if self._key and not self.schemas.site:
                 await self.ownership.record_existing_rows(name)
-            if not self._key and (reason := await self.db.explain_missing_rollback(self.schemas.schema, name)):
-                self.schemas.context.warn(f"a crash can store records twice: {reason}")
+            needs_rollback = self.context.changes or not self._key
+            if needs_rollback and (reason := await self.db.explain_missing_rollback(self.schemas.schema, name)):
+                risk = "leave a transaction half applied" if self._key else "store records twice"
+                self.schemas.context.warn(f"a crash can {risk}: {reason}")
             async with self.db.transaction():
                 if not (self._key or self.schemas.site):
                     await self.state.claim_table(name)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.connections import ConnectionInfo
-from node.spec.own_tables import writes_into_source
+from node.spec.own_tables import list_namesakes, writes_into_source
 
 POSTGRESQL = {"url": "postgresql://reader@localhost/shop", "schema": "public"}
 MYSQL = {"url": "mysql://reader@db/shop", "table": "orders"}
@@ -36,3 +36,20 @@ def find_connection(table: dict[str, Any]) -> ConnectionInfo | None:
 )
 def test_addresses_are_compared(source: dict[str, Any], sink: dict[str, Any], *, expected: bool) -> None:
     assert writes_into_source(source, {"table": "{stream}", **sink}, find_connection) == expected
+
+
+@pytest.mark.parametrize(
+    ("query", "reads_sink"),
+    [
+        ("SELECT * FROM (SELECT lower(v) FROM t) AS s", True),
+        ("WITH s AS (SELECT * FROM (SELECT * FROM t) x) SELECT * FROM s", True),
+        ("SELECT * FROM u JOIN (SELECT id FROM t) s USING (id)", True),
+        ("SELECT * FROM u, (SELECT id FROM t) s", True),
+        ("(SELECT id FROM u) UNION ALL (SELECT id FROM t)", True),
+        ("SELECT * FROM u WHERE id > (SELECT max(id) FROM (SELECT id FROM t) s)", False),
+        ("SELECT * FROM u WHERE id NOT IN (SELECT id FROM t) AND id > ALL (SELECT id FROM t)", False),
+        ("SELECT extract(year FROM t) FROM u", False),
+    ],
+)
+def test_subqueries_count_if_they_give_the_rows(query: str, *, reads_sink: bool) -> None:
+    assert bool(list_namesakes({"query": query}, {"table": "t"})) is reads_sink

@@ -78,6 +78,13 @@ async def test_a_token_in_the_url_of_a_crawl_is_refused(owner: AsyncClient) -> N
     assert b"t0ps3cret" not in encode(refused.value.problem)
 
 
+@pytest.mark.parametrize(("password", "warns"), [("short", True), ("long-enough", False)])
+async def test_a_short_credential_of_an_api_is_reported(owner: AsyncClient, password: str, *, warns: bool) -> None:
+    body = encode({"url": "https://example.org/v1", "password": password})
+    change = await owner.request("PUT", "/v1/connections/short", dict, body=body)
+    assert ("fewer than 8 characters" in str(change)) is warns
+
+
 def write_delta_log(folder: Path, name: str, action: dict[str, Any]) -> None:
     schema = {"type": "struct", "fields": [{"name": "id", "type": "long", "nullable": True, "metadata": {}}]}
     features = ["deletionVectors", "v2Checkpoint"]
