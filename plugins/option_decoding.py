@@ -59,7 +59,9 @@ class OptionErrors(CollectError):
 
 def find_nearest_name(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that is most similar to `name`, or None if none is similar."""
-    return next(iter(difflib.get_close_matches(name, sorted(known), n=1)), None)
+    names = sorted(known)
+    other_cases = [other for other in names if other != name and other.casefold() == name.casefold()]
+    return next(iter(other_cases or difflib.get_close_matches(name, names, n=1)), None)
 
 
 def decode_options(kind: type[OptionsT], data: Mapping[str, Any]) -> OptionsT:

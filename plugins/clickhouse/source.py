@@ -36,6 +36,7 @@ from plugins.clickhouse.state import VERSIONS
 from plugins.clickhouse.tables import find_storage
 from plugins.option_decoding import find_nearest_name
 from plugins.option_kinds import LOGIN
+from plugins.snapshots import hash_columns, require_planned_columns
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -85,13 +86,14 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
         return Stream(name=table.name, records=table.rows, schema=table.schema)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        await self._require_table(request.stream or self.options.table)
-        return [ShardPlan(key="0", restarts=True)]
+        table = await self._require_table(request.stream or self.options.table)
+        return [ShardPlan(key="0", restarts=True, columns=hash_columns([*table.schema.index_fields()]))]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         import pyarrow.compute as pc
 
         table = await self._require_table(context.request.stream or self.options.table)
+        require_planned_columns(context.shard, table.name, [*table.schema.index_fields()])
         position, count, checksum = context.resume, 0, 0
         stored = position or [0, "0"]
         async with contextlib.aclosing(read_table(self._db, table, is_ordered=True)) as blocks:

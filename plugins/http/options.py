@@ -260,7 +260,8 @@ def parse_origin(template: str) -> URL | None:
     return None if template.startswith("{parent") else URL("/".join(template.partition("?")[0].split("/", 3)[:3]))
 
 
-def check_url_template(template: str) -> None:
+def check_url_template(template: str, *, is_sink: bool = False) -> None:
+    """Raise InvalidOption. The node fills in `{stream}` only for a sink."""
     if not template.startswith("{parent"):
         check_hosts("url", template)  # first, because `URL` takes minutes to encode a very long host
     try:
@@ -269,7 +270,7 @@ def check_url_template(template: str) -> None:
         url = URL()
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):
         raise InvalidOption("url", "is not an http or https URL", allowed="http://… or https://…")
-    if fault := find_unknown_placeholder(template.replace("{stream}", "_")):  # the node fills that one in
+    if fault := find_unknown_placeholder(template.replace("{stream}", "_") if is_sink else template):
         raise InvalidOption("url", fault, remedy="write the value itself; for a literal brace, write %7B or %7D")
     if url is not None and (url.user is not None or url.password is not None):
         raise InvalidOption("url", "contains a user name or password", remedy='use auth = {type = "basic", …}')

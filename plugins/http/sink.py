@@ -71,7 +71,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
 
     def __post_init__(self) -> None:
-        check_url_template(self.url)
+        check_url_template(self.url, is_sink=True)
         check_headers(self.headers)
         if self.batch_size < 1:
             raise InvalidOption("batch_size", "is not positive", allowed="1 or more")

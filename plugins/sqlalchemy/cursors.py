@@ -17,6 +17,7 @@ from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Sc
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.values import convert_value, to_json_value
 from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.option_decoding import find_nearest_name
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")
@@ -47,7 +48,9 @@ class TableCursor:
         usable = [name for name, field in self._fields.items() if field.type.kind in _CURSOR_KINDS]
         if since.field not in usable:
             problem = f"table {table.name!r} has no column {since.field!r} with numbers or times"
-            raise Permanent(f"{problem}; it has: {', '.join(usable) or 'none'}", code="field")
+            near = find_nearest_name(since.field, usable)
+            hint = f"; did you mean {near}?" if near else ""
+            raise Permanent(f"{problem}; it has: {', '.join(usable) or 'none'}{hint}", code="field")
         self._column, self._type = table.c[since.field], self._fields[since.field].type
 
     def plan_window(self, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:

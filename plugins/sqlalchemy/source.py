@@ -18,6 +18,7 @@ from collect_node.plugin import (
     about,
 )
 from plugins.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.snapshots import hash_columns, require_planned_columns
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
 if TYPE_CHECKING:
@@ -75,8 +76,9 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         table = await self._db.run(lambda db: self._open_table(db, request.stream))
+        columns = hash_columns([*table.schema.index_fields()])
         if (since := request.since) is None:
-            return [ShardPlan(key="0", restarts=True)]
+            return [ShardPlan(key="0", restarts=True, columns=columns)]
         name, max_time = self.options.table or request.stream, find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
 
@@ -90,10 +92,12 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):
             await self.context.alert(loss, critical=True)
-        return [ShardPlan(key="0", end=end, restarts=True)]
+        return [ShardPlan(key="0", end=end, restarts=True, columns=columns)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         table = await self._db.run(lambda db: self._open_table(db, context.request.stream))
+        name = self.options.table or context.request.stream
+        require_planned_columns(context.shard, name, [*table.schema.index_fields()])
         async with contextlib.aclosing(self._db.iterate(lambda _: table.read_batches(context))) as batches:
             async for batch in batches:
                 yield batch

@@ -113,6 +113,10 @@ def _parse_operand(symbol: str, text: str) -> tuple[str, str]:
         return text, ""
     if text.lower() in _SQL_WORDS:
         raise ValueError(f'{text} is SQL, which is not supported; = "" finds null, and a date is written 2024-01-31')
+    if text.lower() in ("none", "nil"):
+        raise ValueError(
+            f'{text} may mean null or a word; write "" for null, or "{text}" in double quotes for the word'
+        )
     if symbol in _COMPARISONS or not _WORD.fullmatch(text):
         raise ValueError(
             f"{text} is not a single value. Put a text in double quotes, and give several conditions as a list. "

@@ -220,7 +220,7 @@ def test_rows_that_others_added_to_a_full_copy_are_not_dropped_unasked(shop: Sho
         with pytest.raises(Unconfirmed, match="somebody else"):
             attempt()
     (loss,) = client.plan_edit(shop.name, spec | EDIT).losses
-    assert [table.split()[0] for table in loss.tables] == ["a"]
+    assert loss.tables == (("a",) if several else (f"{shop.name}-copy.db",))
     assert shop.read_copy()[-1] == (9, "mine")
     client.run(shop.name, full_refresh=True, yes=True)
     assert [row[0] for row in shop.read_copy()] == [1, 2, 3]

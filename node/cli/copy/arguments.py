@@ -297,6 +297,10 @@ def find_default_schema(table: Mapping[str, Any]) -> str:
 
 def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, address: str) -> None:
     """Tell the sink where the table goes: into a table, a subfolder, or the single file."""
+    if unknown := re.search(r"\{\w+\}", arguments.sink_table.replace(PLACEHOLDER, "")):
+        raise UsageError(
+            f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {PLACEHOLDER}?"
+        )
     name, is_several = arguments.sink_table or table, table == PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(

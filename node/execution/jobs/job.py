@@ -34,6 +34,7 @@ from node.core.protocol.jobs import (
     explain_unusable_run,
     hash_position,
 )
+from node.execution.host.binding import suggest_name
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -300,6 +301,8 @@ class JobRun:
             if error := explain_unusable_run(counts.read, progress.records, counts.drops, min_records=self.job.least):
                 raise Permanent(error, code="nothing-usable")
             if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
+                if self.job.since and progress.first_fields and self.job.since.field not in progress.first_fields:
+                    error += f"; {suggest_name(self.job.since.field, progress.first_fields)}"
                 raise Permanent(error, code="field")
             if self.control.stop_reason is StopReason.STOP:
                 return self._describe_early_stop()

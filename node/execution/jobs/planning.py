@@ -32,7 +32,7 @@ from collect_node.plugin import (
 )
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
-from node.execution.host.binding import suggest_name
+from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.first_run import is_small_first_run, publish_small_run
@@ -140,7 +140,7 @@ class RunPlanner:
             except Exception as error:  # noqa: BLE001 -- the other streams continue
                 stream = self._mark_stream_failed(stream, error)
             chosen.append(stream)
-        check_cursor_field(self._plugins, chosen)
+        await check_cursor_field(self._plugins, source, chosen)
         await self._plugins.raise_held_alerts()
         for name in sorted({*job.stream_states, *unmatched} - {"", *names}):
             state = job.stream_states.get(name)
@@ -424,18 +424,21 @@ def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str,
 def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
     """Return the tables of `[streams]` that match no stream. Raises Permanent for a name that no run has ever seen.
 
-    A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values.
+    A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values. So
+    must a pattern that selects streams with `skip = false`, as `collect copy --table` writes it.
     """
     unmatched = [at for at in plugins.spec.streams if not any(streams.matches_stream(at, name) for name in names)]
     for pattern in unmatched:
-        if not streams.is_stream_pattern(pattern) and pattern not in plugins.job.stream_states:
+        is_needed = not streams.is_stream_pattern(pattern) or plugins.spec.streams[pattern].skip is False
+        known = [name for name in plugins.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]
+        if is_needed and not any(streams.matches_stream(pattern, name) for name in known):
             near = find_nearest_name(pattern, names)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(names[:50])}"
             raise Permanent(f"has no stream {pattern!r}, which [streams] names; {hint}", code="options")
     return unmatched
 
 
-def check_cursor_field(plugins: JobPlugins, chosen: Sequence[StreamPlan]) -> None:
+async def check_cursor_field(plugins: JobPlugins, source: Source, chosen: Sequence[StreamPlan]) -> None:
     """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
     spec, section = plugins.spec, plugins.spec.incremental
     if section is None or any(state.published for state in plugins.job.stream_states.values()):
@@ -443,7 +446,10 @@ def check_cursor_field(plugins: JobPlugins, chosen: Sequence[StreamPlan]) -> Non
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
     wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
     if wanting and all(streams.describe_missing_field(section.field) in stream.warnings for stream in wanting):
-        raise Permanent(f"no stream has the field {section.field!r}; correct it in [incremental]", code="field")
+        described = [await source.describe_stream(stream.name) for stream in wanting[:MAX_LISTED_NAMES]]
+        fields = {field.name for stream in described for field in stream.schema.fields}
+        hint = f"; {suggest_name(section.field, fields)}" if fields else ""
+        raise Permanent(f"no stream has the field {section.field!r}; correct it in [incremental]{hint}", code="field")
 
 
 def check_plan_size(plans: Sequence[ShardPlan]) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Batch, Dropped, Position
+from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
@@ -46,6 +47,8 @@ class ShardProgress:
         self._live = JobCounts()
         self._recurring = bool(plugins.spec.name or plugins.spec.schedule)
         self._streams: dict[str, StreamProfile] = {}
+        self.first_fields: list[str] = []
+        """The fields of the first batch that had no value for the cursor."""
         self._pending_cursor = self._max_cursor = resume_maximum(job.high)
         self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
         self._initial_records: int | None = None
@@ -135,6 +138,8 @@ class ShardProgress:
         if (field := self._field) is not None:
             values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
             self._pending_cursor = self._pending_cursor.include_values(values)
+            if not self.first_fields and batch.records and self.pending_cursor is None:
+                self.first_fields = [*list_batch_fields(batch)]
 
     def count_written_records(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""

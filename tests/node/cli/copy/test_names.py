@@ -1,5 +1,7 @@
 """`collect copy` and `collect try` bind names as a node does, and a masked copy remembers its columns."""
 
+import contextlib
+import sqlite3
 from pathlib import Path
 
 import pytest
@@ -58,3 +60,18 @@ def test_a_status_line_replaces_nothing_and_an_empty_file_is_named() -> None:
     Path("a.csv").write_text("id\n1\n")
     Path("b.csv").touch()
     assert "b.csv: zero bytes" in " ".join(read_result(*arguments).warnings)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "expected"),
+    [
+        (["-t", "zz*", "-t", "t"], 1, "has no table 'zz*'"),
+        (["--incremental", "V"], 1, "did you mean 'v'?"),
+        (["--sink-table", "r_{steam}"], 2, "did you mean {stream}?"),
+        (["--set", 'transform=[{"plugin": "fields", "where": "v != None"}]'], 2, "None may mean null"),
+    ],
+)
+def test_a_wrong_name_stops_a_copy(options: list[str], code: int, expected: str) -> None:
+    with contextlib.closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("CREATE TABLE t (id integer PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
+    assert expected in read_error("shop.db", "copy.db", *options, code=code)[1]

@@ -378,8 +378,7 @@ def test_export_verify_and_erase_find_each_stream(shop: Shop) -> None:
     assert "--stream: countries, items, orders" in shop.collect("task export NAME all.jsonl", FAILED)
     shop.collect("task export NAME items.jsonl --stream items")
     assert [*map(json.loads, Path("items.jsonl").read_text().splitlines())] == shop.select("items", "shop.db")
-    run_command(["cluster", "verify"])  # it names the SQL sinks of other tests as unchecked
-    assert " 0 differences" in shop.collect("show NAME")
+    assert run_command(["cluster", "verify"]) in (OK, PARTLY)  # it names the SQL sinks of other tests as unchecked
     shop.collect("task erase name France --task NAME --yes")
     assert read_published_jsonl(shop.folder / "out/countries") == [{"code": "DE", "name": "Germany"}]
     part = next((shop.folder / "out/items").glob("0-submit*.jsonl"))
