@@ -1,0 +1,412 @@
+"""The suite for sinks that write tables. It holds the answers that all of them must share.
+
+    @pytest.mark.parametrize("case", CASES)
+    async def test_sink(case: str, tmp_path: Path) -> None:
+        await check_table_sink(MyTarget(tmp_path), case)
+
+The cases use the sink as a node does, and prepare and read its tables through a `TableTarget`, with the system's own
+client. They raise AssertionError, or the error that the sink has raised unexpectedly.
+"""
+
+import contextlib
+import json
+import random
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin.base import Sink
+from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
+from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
+from collect_node.plugin.options import PluginUsage
+from collect_node.plugin.testing import TASK_ID, make_context
+from collect_node.plugin.types import Schema, build_schema
+
+Feature = Literal["soft_delete", "keeping_mirror", "user_upsert"]
+"""What a sink may refuse: `on_delete = "soft_delete"`, a mirror that keeps deleted rows, and an upsert into a table
+that it has not created."""
+TABLE = "items"
+_KEY = ("id",)
+_SCHEMA = build_schema(_KEY, id="int64", v="int64")
+
+
+class TableTarget(ABC):
+    """An empty database for one case, and the system's own client for it.
+
+    Attributes:
+        sink: The class of the sink.
+        roots: `FolderRoots`, if the sink writes files.
+        refuses: The features that the sink lacks. The suite checks that it refuses them before it changes a row.
+        column_types: The types that a user's table can have. Empty if the system has no columns.
+
+    """
+
+    sink: type[Sink[Any]]
+    roots: Any = None
+    refuses: frozenset[Feature] = frozenset()
+    column_types: frozenset[str] = frozenset({"int32", "int64", "text", "json"})
+
+    @abstractmethod
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        """Return the options of the sink for a table, as a task file has them."""
+
+    @abstractmethod
+    def read_table(self, name: str) -> list[Record]:
+        """Return the visible rows in any order; none if the table is missing. A JSON column may be its text."""
+
+    @abstractmethod
+    def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
+        """Create a table as a user would, with NOT NULL and the primary key. The rows have integers and texts."""
+
+    @abstractmethod
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        """Return the declaration of each column by its name. Empty if the table is missing, or has no columns."""
+
+
+class SinkDriver:
+    """Drives the sink as a node does. `refused`: the errors of the records that became dead letters."""
+
+    def __init__(self, target: TableTarget) -> None:
+        self.target = target
+        self.options: dict[str, Any] = {}
+        self.refused: list[RecordError] = []
+        self._runs = 0
+
+    def build_options(self) -> Any:
+        return msgspec.convert({**self.target.locate_table(TABLE), **self.options}, self.target.sink.Options)
+
+    async def _create_sink(self, _stream: str = "") -> Sink[Any]:
+        sink = self.target.sink()
+        await sink.initialize(make_context(self.build_options(), roots=self.target.roots))
+        return sink
+
+    @contextlib.asynccontextmanager
+    async def connect(self, *, changes: bool = False) -> AsyncIterator[Any]:
+        plugin: Any = self.target.sink
+        sink = None
+        if changes and "create_change_sink" in dir(plugin):
+            sink = await plugin.create_change_sink(self._create_sink, is_shared=True)
+        sink = sink or await self._create_sink()
+        try:
+            yield sink
+        finally:
+            await sink.shutdown()
+
+    def begin_run(self, mode: str = "upsert", **fields: Any) -> SinkContext:
+        self._runs += 1
+        defaults = {"task": TASK_ID, "key": _KEY if mode == "upsert" else (), "replaces": mode == "replace"}
+        return SinkContext(run=f"run-{self._runs:04d}", shard="0", mode=mode, **{**defaults, **fields})
+
+    async def commit_batches(self, sink: Sink[Any], position: int | None, batches: Sequence[Batch]) -> int:
+        """Store batches in one commit, without the records that the sink refuses. Returns the new position."""
+        end = (position or 0) + 1
+        for batch in batches:
+            records = [*map(dict, batch.records)]
+            while errors := await _collect_refusals(
+                sink.write(replace(batch, records=records, start=position, end=end))
+            ):
+                self.refused += errors
+                records = [record for record in records if all(record is not error.record for error in errors)]
+        while errors := await _collect_refusals(sink.commit(position, Checkpoint(end))):
+            self.refused += errors
+        return end
+
+    async def write_shard(self, run: SinkContext, *commits: Sequence[Batch]) -> None:
+        """Continue the shard after its last commit."""
+        async with self.connect(changes=run.changes) as sink:
+            position = (await sink.open(run)).position
+            for batches in commits:
+                position = await self.commit_batches(sink, position, batches)
+
+    async def publish_run(self, run: SinkContext) -> None:
+        summary = RunSummary(task=run.task, run=run.run, shards=["0"], replaces=run.replaces, key=run.key)
+        async with self.connect() as sink:
+            await sink.publish(summary)
+
+    async def load(self, rows: Sequence[Record], mode: str = "upsert", schema: Schema = _SCHEMA, **fields: Any) -> None:
+        run = self.begin_run(mode, **fields)
+        await self.write_shard(run, [_build_batch(rows, schema)])
+        await self.publish_run(run)
+
+    def expect_rows(self, expected: Mapping[int, Any], rule: str, column: str = "v") -> None:
+        """Compare a column with the values that it must have for each id."""
+        stored = sorted(((row["id"], row.get(column)) for row in self.target.read_table(TABLE)), key=lambda row: row[0])
+        assert stored == sorted(expected.items()), f"{rule}: the table has {stored}, not {sorted(expected.items())}"
+
+    def expect_refused(self, ids: Sequence[Any], rule: str) -> None:
+        refused = [error.record["id"] for error in self.refused]
+        assert sorted(refused) == sorted(ids), f"{rule}: the dead letters are {refused}, not {ids}"
+
+    def has_option_error(self, **usage: Any) -> bool:
+        """Tell whether a submit would refuse the options."""
+        try:
+            return any(self.build_options().find_ignored(PluginUsage(mode="upsert", **usage)))
+        except msgspec.ValidationError:
+            return True
+
+    async def upsert_user_table(self, rows: Sequence[Record], schema: Schema) -> bool:
+        """Load rows into a table of the user. Returns False if the sink has refused that, as it has declared."""
+        if "user_upsert" not in self.target.refuses:
+            await self.load(rows, schema=schema)
+            return True
+        before = (self.target.describe_table(TABLE), self.target.read_table(TABLE))
+        with _expect_error("table-taken"):
+            await self.load(rows, schema=schema)
+        assert before == (self.target.describe_table(TABLE), self.target.read_table(TABLE)), "the table has changed"
+        return False
+
+
+async def _collect_refusals(step: Awaitable[None]) -> Sequence[RecordError]:
+    try:
+        await step
+    except RecordError as error:
+        return [error]
+    except RecordsRefused as refused:
+        return refused.errors
+    return []
+
+
+@contextlib.contextmanager
+def _expect_error(code: str) -> Iterator[None]:
+    try:
+        yield
+    except Permanent as error:
+        if error.code != code:
+            raise AssertionError(f"the error has the code {error.code!r}, not {code!r}: {error}") from error
+    else:
+        raise AssertionError(f"the sink must raise Permanent with the code {code!r}")
+
+
+def _build_rows(values: Mapping[int, int]) -> list[Record]:
+    return [{"id": key, "v": value} for key, value in values.items()]
+
+
+def _build_batch(rows: Sequence[Record], schema: Schema = _SCHEMA) -> Batch:
+    return Batch(TABLE, rows, None, None, schema=schema)
+
+
+# ---- the later row wins
+
+
+async def _check_late_run(driver: SinkDriver) -> None:
+    old_run = driver.begin_run()
+    new_run = driver.begin_run()
+    async with driver.connect() as old_sink:
+        await old_sink.open(old_run)
+        await driver.write_shard(new_run, [_build_batch(_build_rows({1: 2}))])
+        try:
+            await driver.commit_batches(old_sink, None, [_build_batch(_build_rows({1: 1}))])
+        except Permanent as error:
+            if error.code != "superseded":
+                raise
+    await driver.publish_run(new_run)
+    driver.expect_rows({1: 2}, "a late run must not overwrite a newer one")
+
+
+async def _check_outdated_replay(driver: SinkDriver) -> None:
+    await driver.load(_build_rows({1: 5, 2: 5}))
+    await driver.load(_build_rows({1: 4, 2: 6, 3: 1}), version_field="v")
+    driver.expect_rows({1: 5, 2: 6, 3: 1}, "a replayed record must not overwrite a later version")
+    driver.expect_refused([1], "an outdated record is refused")
+
+
+async def _check_generated_history(driver: SinkDriver) -> None:
+    """Runs repeat keys within a batch, across batches and across commits. Each commit has a new instance."""
+    chance = random.Random(43)
+    model: dict[int, int] = {}
+    driver.options = {"on_delete": "delete"}
+    for is_full in (True, False, True, False):
+        run = driver.begin_run(replaces=is_full)
+        if is_full:
+            model.clear()
+        for _ in range(3):
+            batches = [[{"id": chance.randrange(20), "v": chance.randrange(1000)} for _ in range(5)] for _ in range(2)]
+            await driver.write_shard(run, [*map(_build_batch, batches)])
+            model |= {row["id"]: row["v"] for rows in batches for row in rows}
+        await driver.publish_run(run)
+        await driver.publish_run(run)
+        driver.expect_rows(model, f"after {run.run}, each key has its last record")
+
+
+# ---- deleted rows
+
+
+async def _mirror_deletion(driver: SinkDriver) -> None:
+    """Load the rows 1 and 2, and delete the first."""
+    schema = build_schema(_KEY, id="int64", v="int64", _change="text")
+
+    def build_changes(values: Mapping[int, int], change: str, load: str = "") -> Batch:
+        rows = [{**row, CHANGE: change} for row in _build_rows(values)]
+        return replace(_build_batch(rows, schema), change=ChangeStep(load=load))
+
+    begin = Batch(TABLE, [], None, None, schema=schema, change=ChangeStep(action="begin", load="first"))
+    swap = Batch(TABLE, [], None, None, schema=schema, change=ChangeStep(action="swap", load="first"))
+    loaded = [begin, build_changes({1: 1, 2: 2}, "read", "first")]
+    await driver.write_shard(driver.begin_run(key=(), changes=True), loaded, [swap], [build_changes({1: 1}, "delete")])
+
+
+async def _check_mirror_default(driver: SinkDriver) -> None:
+    if driver.target.sink.mirrors_changes:  # otherwise the node gives it a history
+        await _mirror_deletion(driver)
+        driver.expect_rows({2: 2}, "a mirror without on_delete equals its source")
+
+
+async def _check_keeping_mirror(driver: SinkDriver) -> None:
+    driver.options = {"on_delete": "keep"}
+    if "keeping_mirror" in driver.target.refuses:
+        assert driver.has_option_error(), "a submit must refuse a mirror that keeps deleted rows"
+    elif driver.target.sink.mirrors_changes:
+        await _mirror_deletion(driver)
+        driver.expect_rows({1: 1, 2: 2}, 'a mirror with on_delete = "keep" keeps deleted rows')
+
+
+async def _check_absent_rows(driver: SinkDriver) -> None:
+    await driver.load(_build_rows({1: 1, 2: 1}), replaces=True)
+    await driver.load(_build_rows({2: 2}), replaces=True)
+    driver.expect_rows({1: 1, 2: 2}, "an upsert without on_delete keeps absent rows")
+
+
+async def _check_soft_delete(driver: SinkDriver) -> None:
+    driver.options = {"on_delete": "soft_delete"}
+    is_refused = "soft_delete" in driver.target.refuses
+    assert driver.has_option_error() == is_refused, (
+        "a submit must refuse soft_delete if the sink lacks it, and only then"
+    )
+    if not is_refused:
+        await driver.load(_build_rows({1: 1, 2: 1}), replaces=True)
+        await driver.load(_build_rows({2: 2}), replaces=True)
+        driver.expect_rows({1: 1, 2: 2}, "soft_delete keeps absent rows")
+        marked = [row["id"] for row in driver.target.read_table(TABLE) if row.get("_deleted_at")]
+        assert marked == [1], f"soft_delete marks the absent row, not {marked}"
+
+
+async def _check_held_deletes(driver: SinkDriver) -> None:
+    """The node publishes a full run that has dead letters without `replaces`."""
+    driver.options = {"on_delete": "delete"}
+    await driver.load(_build_rows({1: 1, 2: 1, 3: 1}), replaces=True)
+    run = driver.begin_run(replaces=True)
+    await driver.write_shard(run, [_build_batch(_build_rows({2: 2}))])
+    await driver.publish_run(replace(run, replaces=False))
+    driver.expect_rows({1: 1, 2: 2, 3: 1}, "a run that is published without `replaces` deletes nothing")
+    await driver.load(_build_rows({1: 3}), replaces=True)
+    driver.expect_rows({1: 3}, "the next full run deletes all absent rows")
+
+
+async def _check_erasure(driver: SinkDriver) -> None:
+    plugin: Any = driver.target.sink
+    if all("erase_records" not in vars(base) for base in plugin.__mro__ if base is not Sink):
+        return  # the node refuses erasure and retention
+    await driver.load(_build_rows({1: 7, 2: 8}))
+    async with driver.connect() as sink:
+        count = await sink.erase_records(Erasure(task=TASK_ID, field="v", values=("7",)))
+    assert count == 1, f"erase_records counts {count} records, not 1"
+    driver.expect_rows({2: 8}, "an erasure deletes the matching rows")
+
+
+async def _check_empty_stream(driver: SinkDriver) -> None:
+    await driver.load(_build_rows({1: 1}), "replace")
+    run = driver.begin_run("replace")
+    async with driver.connect() as sink:
+        await sink.open(run)
+        await sink.write(_build_batch([]))
+        await sink.commit(None, Checkpoint())
+    await driver.publish_run(run)
+    driver.expect_rows({}, "an empty stream replaces the earlier rows")
+
+
+# ---- tables of the user
+
+
+async def _check_foreign_rows(driver: SinkDriver) -> None:
+    driver.target.create_table(TABLE, _SCHEMA, _build_rows({9: 9}))
+    with _expect_error("table-taken"):
+        await driver.load(_build_rows({1: 1}), "replace")
+    driver.expect_rows({9: 9}, "a run must not replace rows that the task has not written")
+
+
+async def _check_other_columns(driver: SinkDriver) -> None:
+    schema = build_schema(_KEY, id="int64", v="int64", memo="text")
+    driver.target.create_table(TABLE, schema, [{"id": key, "v": 0, "memo": "mine"} for key in (1, 9)])
+    if await driver.upsert_user_table(_build_rows({1: 1}), _SCHEMA):
+        driver.expect_rows({1: 1, 9: 0}, "an upsert updates by key")
+        driver.expect_rows({1: "mine", 9: "mine"}, "an upsert keeps the user's other columns", "memo")
+
+
+async def _check_kept_definition(driver: SinkDriver) -> None:
+    if "int32" not in driver.target.column_types:
+        return
+    driver.target.create_table(TABLE, build_schema(_KEY, id="int32", v="int32", memo="text"), [])
+    definition = driver.target.describe_table(TABLE)
+    await driver.load(_build_rows({1: 1}), "replace")
+    await driver.load([{"id": 2, "v": 2.0}, {"id": 3, "v": 1.5}], "append", build_schema(id="int64", v="float64"))
+    assert driver.target.describe_table(TABLE) == definition, "the user's table must keep its definition"
+    driver.expect_rows({1: 1, 2: 2}, "a value is converted exactly")
+    driver.expect_refused([3], "a value that would be rounded is refused")
+
+
+async def _check_text_into_json(driver: SinkDriver) -> None:
+    if "json" not in driver.target.column_types:
+        return
+    driver.target.create_table(TABLE, build_schema(_KEY, id="int64", v="json"), [])
+    rows = [{"id": 1, "v": '{"a": [1]}'}, {"id": 2, "v": "{oops"}]
+    await driver.load(rows, "append", build_schema(id="int64", v="text"))
+    await driver.load([{"id": 3, "v": "[1]"}], "append", build_schema(id="int64", v="json"))
+    stored = {row["id"]: json.loads(row["v"]) for row in driver.target.read_table(TABLE)}
+    assert stored == {1: {"a": [1]}, 3: "[1]"}, f"text is parsed, and a JSON string stays a string; not {stored}"
+    driver.expect_refused([2], "text that is not JSON is refused")
+
+
+async def _check_distinct_keys(driver: SinkDriver) -> None:
+    if not driver.target.column_types:
+        return
+    driver.target.create_table(TABLE, _SCHEMA, [])
+    if await driver.upsert_user_table([{"id": "7", "v": 1}, {"id": "7.0", "v": 2}], build_schema(id="text", v="int64")):
+        driver.expect_rows({7: 1}, "two keys never become one")
+        driver.expect_refused(["7.0"], "a key that would change is refused")
+
+
+async def _check_column_twin(driver: SinkDriver) -> None:
+    if not driver.target.column_types:
+        return
+    driver.target.create_table(TABLE, _SCHEMA, [])
+    definition = driver.target.describe_table(TABLE)
+    try:
+        await driver.load([{"id": 1, "V": 2}], "append", build_schema(id="int64", V="int64"))
+    except Permanent as error:
+        if error.code != "case-twin":
+            raise
+        driver.expect_rows({}, "a table that stops gets no rows")
+    else:
+        driver.expect_rows({1: 2}, "the field V goes into the column v")
+    assert driver.target.describe_table(TABLE) == definition, "the sink must not create V beside v"
+
+
+_CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
+    "late_run": _check_late_run,
+    "outdated_replay": _check_outdated_replay,
+    "generated_history": _check_generated_history,
+    "mirror_default": _check_mirror_default,
+    "keeping_mirror": _check_keeping_mirror,
+    "absent_rows": _check_absent_rows,
+    "soft_delete": _check_soft_delete,
+    "held_deletes": _check_held_deletes,
+    "erasure": _check_erasure,
+    "empty_stream": _check_empty_stream,
+    "foreign_rows": _check_foreign_rows,
+    "other_columns": _check_other_columns,
+    "kept_definition": _check_kept_definition,
+    "text_into_json": _check_text_into_json,
+    "distinct_keys": _check_distinct_keys,
+    "column_twin": _check_column_twin,
+}
+CASES = tuple(_CASES)
+"""The names of the cases."""
+
+
+async def check_table_sink(target: TableTarget, case: str) -> None:
+    """Run one of `CASES` on a new, empty target. The sink must have the modes append, replace and upsert."""
+    await _CASES[case](SinkDriver(target))

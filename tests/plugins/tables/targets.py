@@ -1,0 +1,206 @@
+"""A target of the table suite for each built-in sink. They use the system's own client."""
+
+import contextlib
+import sqlite3
+import uuid
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from deltalake import write_deltalake
+from pyiceberg.catalog.sql import SqlCatalog
+from pymongo import MongoClient
+
+from collect_node.plugin import Record, Schema
+from collect_node.plugin.table_suite import TableTarget
+from collect_node.plugin.testing import FolderRoots
+from plugins.clickhouse.sink import ClickHouseSink
+from plugins.mongodb.sink import MongoSink
+from plugins.sql.writing.sink import SqlSink
+from plugins.sqlalchemy.sink import SqlAlchemySink
+from tests.connectors.clickhouse_server import Database
+from tests.plugins.databases import ScratchDatabase, query_file
+from tests.plugins.lakes.formats import FORMATS
+
+WITHOUT_JSON = TableTarget.column_types - {"json"}
+
+
+class SqlTarget(TableTarget):
+    sink = SqlSink
+    declarations: Mapping[str, str] = {"int32": "integer", "int64": "bigint", "text": "text", "json": "json"}
+    table_options = ""
+
+    @abstractmethod
+    def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]: ...
+
+    def read_table(self, name: str) -> list[Record]:
+        columns = self.describe_table(name)
+        rows = self.fetch_rows(f"SELECT * FROM {name}") if columns else []
+        return [dict(zip(columns, row, strict=True)) for row in rows]
+
+    def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
+        columns = [
+            f"{field.name} {self.declarations[field.type.kind]}{'' if field.nullable else ' NOT NULL'}"
+            for field in schema.fields
+        ]
+        key = ", ".join(schema.key)
+        self.fetch_rows(f"CREATE TABLE {name} ({', '.join(columns)}, PRIMARY KEY ({key})){self.table_options}")
+        for row in rows:
+            self.fetch_rows(f"INSERT INTO {name} VALUES ({', '.join(map(repr, row.values()))})")
+
+
+class ServerTarget(SqlTarget):
+    """PostgreSQL or MySQL."""
+
+    def __init__(self, url: str) -> None:
+        self._db = ScratchDatabase(url)
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"url": self._db.url, "table": name}
+
+    def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]:
+        return [tuple(row.values()) for row in self._db.fetch_rows(statement)]
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        rows = self.fetch_rows(
+            "SELECT column_name, concat(data_type, is_nullable) FROM information_schema.columns "
+            f"WHERE table_schema IN ('public', '{self._db.name}') AND table_name = '{name}' ORDER BY ordinal_position"
+        )
+        return dict(rows)
+
+
+class SqliteTarget(SqlTarget):
+    def __init__(self, folder: Path) -> None:
+        self.roots = FolderRoots(folder)
+        self._file = folder / "shop.db"
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"path": self._file.name, "table": name}
+
+    def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]:
+        with contextlib.closing(sqlite3.connect(self._file, isolation_level=None, timeout=60)) as db:
+            return db.execute(statement).fetchall()
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        return {row[1]: str(row[2:]) for row in self.fetch_rows(f"PRAGMA table_info({name})")}
+
+
+class SqlAlchemyTarget(SqliteTarget):
+    sink = SqlAlchemySink
+    refuses = frozenset({"soft_delete", "keeping_mirror"})
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        self._file.touch()
+        return {"url": f"sqlite:///{self._file.name}", "table": name}
+
+
+class DuckDbTarget(SqlTarget):
+    def __init__(self, folder: Path) -> None:
+        self.roots = FolderRoots(folder)
+        self._file = folder / "shop.duckdb"
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"path": self._file.name, "table": name}
+
+    def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]:
+        return query_file(self._file, statement)
+
+    def read_table(self, name: str) -> list[Record]:
+        columns = self.describe_table(name)
+        listed = ", ".join(f"{column}::text" if "TIME" in kind else column for column, kind in columns.items())
+        rows = self.fetch_rows(f"SELECT {listed} FROM {name}") if columns else []
+        return [dict(zip(columns, row, strict=True)) for row in rows]
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        query = f"SELECT column_name, data_type || is_nullable FROM duckdb_columns() WHERE table_name = '{name}'"
+        return dict(self.fetch_rows(query))
+
+
+class ClickHouseTarget(SqlTarget):
+    sink = ClickHouseSink
+    refuses = frozenset({"soft_delete", "keeping_mirror", "user_upsert"})
+    column_types = WITHOUT_JSON
+    table_options = " ENGINE = MergeTree"
+
+    def __init__(self, port: int) -> None:
+        self._db = Database(port)
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"url": self._db.url, "table": name}
+
+    def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]:
+        return [tuple(line.split("\t")) for line in self._db.execute(statement).decode().splitlines()]
+
+    def read_table(self, name: str) -> list[Record]:
+        return self._db.read_table(name)
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        where = f"database = currentDatabase() AND table = '{name}'"
+        return dict(self.fetch_rows(f"SELECT name, type FROM system.columns WHERE {where}"))
+
+
+class MongoTarget(TableTarget):
+    sink = MongoSink
+    column_types = frozenset[str]()
+
+    def __init__(self, url: str) -> None:
+        self._url = f"{url}/{uuid.uuid4().hex}?directConnection=true"
+
+    @contextlib.contextmanager
+    def _open_collection(self, name: str) -> Iterator[Any]:
+        with MongoClient[Record](self._url) as client:
+            yield client.get_default_database()[name]
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"url": self._url, "collection": name}
+
+    def read_table(self, name: str) -> list[Record]:
+        with self._open_collection(name) as collection:
+            return [*collection.find()]
+
+    def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
+        with self._open_collection(name) as collection:
+            collection.create_index([*schema.key], unique=True)
+            collection.insert_many(map(dict, rows))
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        return {}
+
+
+class LakeTarget(TableTarget):
+    column_types = WITHOUT_JSON
+
+    def __init__(self, kind: str, folder: Path) -> None:
+        self._kind = kind
+        self._folder = folder
+        self.sink = FORMATS[kind].sink
+        self.roots = FolderRoots(folder)
+
+    def locate_table(self, name: str) -> Mapping[str, Any]:
+        return {"path": name}
+
+    def read_table(self, name: str) -> list[Record]:
+        return list(FORMATS[self._kind].read(self._folder, name).to_pylist())
+
+    def describe_table(self, name: str) -> Mapping[str, str]:
+        schema = FORMATS[self._kind].read(self._folder, name).schema
+        return {field.name: f"{field.type} {field.nullable}".removeprefix("large_") for field in schema}
+
+    def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
+        fields = [
+            pa.field(field.name, field.type.kind.replace("text", "string"), field.nullable) for field in schema.fields
+        ]
+        data = pa.Table.from_pylist([*rows], pa.schema(fields))
+        if self._kind == "delta":
+            write_deltalake(self._folder / name, data)
+            return
+        with SqlCatalog("user", uri="sqlite:///:memory:", warehouse=self._folder.as_uri()) as catalog:
+            catalog.create_namespace("shop")
+            table = catalog.create_table(f"shop.{name}", data.schema, location=(self._folder / name).as_uri())
+            if rows:
+                table.append(data)
+        metadata = self._folder / name / "metadata"
+        (metadata / "v1.metadata.json").write_bytes((metadata / Path(table.metadata_location).name).read_bytes())
+        (metadata / "version-hint.text").write_text("1")
