@@ -9,6 +9,9 @@ through it. Afterwards `schema` says which columns the destination must have.
     any other declared type                        stops the stream, because every row would be affected
     a value that does not fit an inferred column   widens the column if that is possible without loss
     any other value that does not fit              makes its record a dead letter
+    a text key that an integer column would respell   makes its record a dead letter, as "7.0" would become 7
+    a text column in the user's JSON column        is parsed
+    a new field `Id` beside the user's column `id`    stops the stream
     a zero date that the sink cannot hold          becomes null, and is counted
     "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
 
@@ -27,7 +30,7 @@ from collect_node.plugin import types
 from collect_node.plugin.context import PluginContext
 from collect_node.plugin.data import Batch, Columns, Record
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
-from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.exact_json import JsonText, from_json, to_json
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -67,6 +70,48 @@ def _find_codes(texts: list[Any], inferred: Type) -> dict[int, str]:
     return {at: "it may be a code" for at, text in enumerate(texts) if is_number_like_code(text, inferred)}
 
 
+def build_twin_error(kind: str, new: str, existing: str) -> Permanent:
+    """Build the error for a "table" or a "column" whose name differs only in case from one that the user has."""
+    remedy = (
+        "set `table` of the sink to that name" if kind == "table" else "rename the field with the transform `fields`"
+    )
+    return Permanent(
+        f"the {kind} {new!r} would be created beside the existing {kind} {existing!r}. To fill {existing!r}, {remedy}; "
+        "otherwise rename one of them",
+        code="case-twin",
+    )
+
+
+def _holds_plain_text(field: Field | None) -> bool:
+    """Check whether a field is a text column of a table or a CSV file. A string of a JSON document is not."""
+    return field is not None and field.type.kind == "text" and (not field.inferred or bool(field.null_texts))
+
+
+def _parse_json_texts(values: list[Any]) -> tuple[list[Any], dict[int, str]]:
+    """Return the values as JSON, and the reasons of the misfits by index."""
+    parsed = [JsonText(value) if type(value) is str else value for value in values]
+    misfits = {}
+    for index, value in enumerate(values):
+        if type(value) is str:
+            try:
+                from_json(value.encode())
+            except (ValueError, RecursionError):
+                misfits[index] = "it is not valid JSON"
+    return parsed, misfits
+
+
+def _find_respelled_keys(texts: list[Any], converted: list[Any]) -> dict[int, str]:
+    """Return the texts that could share their row with another key, because their conversion changes the spelling."""
+    spellings: dict[str, str] = {}
+    misfits = {}
+    for index, (text, value) in enumerate(zip(texts, converted, strict=True)):
+        if type(text) is str:
+            first = str(value) if type(value) is int else spellings.setdefault(str(value), text)
+            if first != text:
+                misfits[index] = f"it would be the same key as {first!r}"
+    return misfits
+
+
 def _keep_field(field: Field) -> Field:
     return field
 
@@ -89,6 +134,7 @@ class SchemaEvolution:
             raises ValueError. A null is counted as a changed value. Default: only floats are stored.
         overrides: The types that the task names for new columns. These columns are never widened.
         fixed: The stored columns that must not be changed, because the sink did not create them.
+        key: The fields that identify a record. Two of their values never become one.
         fold_case: Returns the same text for all names that mean the same column.
         is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
             checks and converts these values itself.
@@ -104,6 +150,7 @@ class SchemaEvolution:
         on_special: Callable[[Field, Type, Any], Any] = _keep_floats,
         overrides: Mapping[str, Type] | None = None,
         fixed: Container[str] = (),
+        key: Collection[str] = (),
         fold_case: Callable[[str], str] = str,
         is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
     ) -> None:
@@ -111,6 +158,8 @@ class SchemaEvolution:
         self._overrides, self._fixed, self._fold_case = overrides or {}, fixed, fold_case
         self._columns = {fold_case(column.name): column for column in stored.fields}
         self._has_destination, self._is_verbatim = bool(stored.fields), is_verbatim
+        self._key = key
+        self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
         self.schema = stored
@@ -138,12 +187,21 @@ class SchemaEvolution:
         for index, name in enumerate(table.column_names):
             column, own = self.get_column(name), fields[name].type
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
-            cast = None if is_json_form else self._cast_column(table[name], fields[name], column)
+            needs_rows = self._parses_json(fields[name], column) or self._converts_text_key(name, fields[name], column)
+            cast = None if is_json_form or needs_rows else self._cast_column(table[name], fields[name], column)
             if cast is None or (cast.null_count and not column.nullable):
                 return None
             table = table.set_column(index, name, cast)
         self._report_changed_values()
         return table
+
+    def _parses_json(self, field: Field | None, column: Field) -> bool:
+        is_chosen = column.name in self._fixed or column.name in self._overrides
+        return is_chosen and column.type.kind == "json" and _holds_plain_text(field)
+
+    def _converts_text_key(self, name: str, field: Field | None, column: Field) -> bool:
+        is_text = field is None or field.type.kind == "text"
+        return name in self._key and is_text and column.type.kind not in ("text", "json")
 
     def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":
         from collect_node.plugin import arrow
@@ -166,6 +224,7 @@ class SchemaEvolution:
         """
         fields = self._adopt_declared_fields(batch.schema)
         columns, errors = transpose_records(batch.records), dict[int, str]()
+        self._source_names.update(columns)
         if len(columns) + len(self._columns) > MAX_FIELDS < len({*map(self._fold_case, columns), *self._columns}):
             reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
             raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
@@ -194,6 +253,7 @@ class SchemaEvolution:
     def _adopt_declared_fields(self, declared: Schema) -> dict[str, Field]:
         """Add and widen columns for the schema of a batch, and return its fields by name."""
         if declared.fields and declared != self._declared:
+            self._source_names.update(declared.index_fields())
             for field in declared.fields:
                 self._adopt_field(field)
             for name in self._find_missing_columns([field.name for field in declared.fields]):
@@ -226,11 +286,19 @@ class SchemaEvolution:
         self._widen_column(column, wanted)
 
     def _add_column(self, field: Field) -> Field:
+        for existing in self._columns.values():
+            if existing.name in self._fixed and existing.name.casefold() == field.name.casefold():
+                self._check_twin(field.name, existing.name)
         if (named := self._overrides.get(field.name)) is not None:
             field = Field(field.name, named, field.nullable)
         # The rows that the destination has already get null in the new column.
         column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination, null_texts=()))
         return self._change_column(column, "" if column.type == types.NULL else f"was added as {column.type}")
+
+    def _check_twin(self, new: str, existing: str) -> None:
+        """A source that has both spellings needs both columns."""
+        if existing not in self._source_names:
+            raise build_twin_error("column", new, existing)
 
     def _widen_column(self, column: Field, wanted: Field, wider: Type | None = None) -> Field:
         """Make a column hold the type of `wanted` too. `wider`: the type to use instead of the common one."""
@@ -268,6 +336,8 @@ class SchemaEvolution:
             values = [None if type(value) is str and value in nulls else value for value in values]
         pinned = column.name in self._fixed or name in self._overrides
         codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
+        if self._parses_json(field, column):
+            values, codes = _parse_json_texts([value or None for value in values] if own is None else values)
         converted, misfits = self._convert_values(column, own, values)
         while misfits and own is None:
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
@@ -276,6 +346,8 @@ class SchemaEvolution:
             if column == (column := self._widen_column(column, column, wider)):
                 break
             converted, misfits = self._convert_values(column, own, values)
+        if self._converts_text_key(name, field, column):
+            misfits = _find_respelled_keys(values, converted) | misfits
         for text, count in nulls.items():
             self._count_null_texts(column, text, count)
         for index, reason in (misfits | codes).items():

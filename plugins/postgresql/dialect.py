@@ -630,6 +630,10 @@ class Postgresql(ServerDatabase):
         names = [column.name for column in columns]
         await self._copy_rows(schema, table, names, postgresql_copy.encode_table(columns, rows), on_conflict)
 
+    def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+        """Compare as text: `json` has no equality, and 1.0 equals 1.00."""
+        return f"ROW({', '.join(left)})::text <> ROW({', '.join(right)})::text"
+
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         return NUL in text
 

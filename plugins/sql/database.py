@@ -642,6 +642,20 @@ class Database(abc.ABC):
         action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
         return f"ON CONFLICT ({self.quote_columns(key)}) DO {action}"
 
+    def build_changing_upsert_clause(self, table: str, columns: Sequence[str], key: Sequence[str]) -> str:
+        """Build an upsert clause that leaves an equal row alone, so that no trigger fires. `table` is not quoted."""
+        clause = self.build_upsert_clause(columns, key)
+        updated = [self.quote_name(name) for name in columns if name not in key]
+        if not updated or table.lower() == "excluded":
+            return clause
+        stored = [f"{self.quote_name(table)}.{name}" for name in updated]
+        condition = self.build_row_difference(stored, [f"excluded.{name}" for name in updated])
+        return f"{clause} WHERE {condition}" if condition else clause
+
+    def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:  # noqa: ARG002 -- for others
+        """Build the condition that two lists of values are not exactly the same. "": an upsert has no condition."""
+        return ""
+
     async def upsert_row(self, table: str, row: Mapping[str, Any], key: Sequence[str]) -> None:
         """Insert or update one row of a table of the sink's own, whose column names need no quotes."""
         insert = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(PLACEHOLDER * len(row))})"  # noqa: S608

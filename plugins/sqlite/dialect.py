@@ -369,6 +369,11 @@ class Sqlite(Database):
         """Leave the check to the caller: the connection that publishes does not enforce them."""
         yield True
 
+    def build_row_difference(self, left: Sequence[str], right: Sequence[str]) -> str:
+        """Compare the types too, because 1 equals 1.0. A row value has at most 2,000 parts."""
+        rows = [", ".join(f"{value} COLLATE BINARY, typeof({value})" for value in side) for side in (left, right)]
+        return f"({rows[0]}) IS NOT ({rows[1]})" if len(left) <= 1000 else ""
+
     def build_insert_prefix(self, table: str, columns: str) -> str:
         """Override a table's ON CONFLICT REPLACE or IGNORE, which would drop a row without an error."""
         return f"INSERT OR ABORT INTO {table} ({columns})"

@@ -19,6 +19,7 @@ from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
 from node.cli.session import parse_value
 from node.spec import addresses
+from node.spec.addresses import SUFFIXES, split_suffix
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.plugins import KINDS
@@ -313,7 +314,10 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
             raise UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
     if option := TABLE_OPTIONS.get(sink["plugin"]):
         schema, dot, rest = arguments.sink_table.partition(".")
-        sink |= {"schema": schema, option: rest} if dot and option == "table" and "url" in sink else {option: name}
+        has_schemas = (
+            "url" in sink or sink.get("engine", SUFFIXES.get(split_suffix(sink.get("path", ""))[0])) == "duckdb"
+        )
+        sink |= {"schema": schema, option: rest} if dot and option == "table" and has_schemas else {option: name}
     elif is_lake or (sink["plugin"] in FILE_PLUGINS and not is_single):
         if PLACEHOLDER not in address:
             folder = name if PLACEHOLDER in name else name_stream_folder(sink, name)

@@ -234,6 +234,7 @@ class TableFitter(SinkPart):
             on_special=self._require_storable,
             overrides=self._overrides,
             fixed=fixed,
+            key=plan.key,
             fold_case=db.fold_case,
             is_verbatim=lambda column, field, _values: db.is_verbatim(column, field),
         )

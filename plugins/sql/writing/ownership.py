@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Sequence
 
 from collect_node.plugin import Field, Permanent
+from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import PLACEHOLDER, Column, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
@@ -150,11 +151,22 @@ class TableOwnership(SinkPart):
         if (written if table else written & created).issuperset(map(self.db.fold_case, fields)):
             return
         self.schemas.check_column_names(name, fields)
+        if table is None and not written:
+            await self._refuse_twin_table(name)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims(name)
+
+    async def _refuse_twin_table(self, name: str) -> None:
+        """Raise Permanent if the user has a table whose name differs only in case. The database files ignore case."""
+        if self.schemas.context.options.parsed_url.path:
+            return
+        claimed = f"SELECT 1 FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE name = {PLACEHOLDER} LIMIT 1"
+        for other in await self.db.list_tables(self.schemas.schema):
+            if other != name and other.casefold() == name.casefold() and not await self.db.fetch_rows(claimed, other):
+                raise build_twin_error("table", name, other)
 
     async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
         """Store that the task is about to give these columns their types."""

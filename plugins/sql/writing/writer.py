@@ -560,7 +560,7 @@ class ShardWriter(SinkPart):
         columns = await self._find_columns(table, [*(write.values if rows is None else rows.column_names), *constants])
         names, defaults = [column.name for column in columns.values()], await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
-        on_conflict = self.db.build_upsert_clause(updated, self._key) if self._key else ""
+        on_conflict = self.db.build_changing_upsert_clause(table, updated, self._key) if self._key else ""
         if rows is None:
             values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
             encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
