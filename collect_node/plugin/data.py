@@ -254,6 +254,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
         needs_schema: False if no sink stores types, so that the plan need not infer any.
         generation: Increases whenever the task starts over.
+        needs_order: A sink upserts, so the last record of a key stays. Shards run side by side, so a source whose
+            records may repeat a key must put them into one shard, from old to new.
 
     """
 
@@ -269,6 +271,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     schema: Schema = Schema()
     stream: str = ""
     needs_schema: bool = True
+    needs_order: bool = False
     generation: int = 0
 
 

@@ -154,7 +154,7 @@ EFFECTS = {
         "tenant list", "tenant show",
     ),
     "changes": (
-        "connections add", "connections remove", "open", "task set", "task pause", "task resume", "task retry",
+        "connections add", "connections remove", "open", "task set", "task pause", "task resume",
         "task cancel", "task export", "task move", "state set", "secrets set", "secrets delete", "plugins new",
         "connectors install", "connectors remove", "alert ack", "alert silence", "alert unsilence", "alert normal",
         "alert send", "alert resolve", "alert test", "cluster drain", "cluster verify", "cluster retention",
@@ -165,7 +165,7 @@ EFFECTS = {
     ),
     "destroys": (
         "copy", "submit", "run", "diff", "task apply", "task delete", "task errors", "task erase", "state reset",
-        "sites add", "sites label", "sites revoke", "tenant delete",
+        "task retry", "sites add", "sites label", "sites revoke", "tenant delete",
     ),
 }  # fmt: skip
 """What each command can do to collected data. A command that `destroys` asks first, and takes --yes.

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
@@ -170,11 +170,33 @@ async def test_a_new_mask_names_the_copies_that_it_does_not_reach(
     assert ("the new mask of name does not reach" in str(edited.warnings)) == moves
 
 
-async def test_rows_that_dead_letters_delete_are_reported(client: AsyncClient, node: RunningNode) -> None:
+async def test_dead_letters_hold_back_deletes(client: AsyncClient, node: RunningNode) -> None:
     rows = node.root / "rows.jsonl"
     rows.write_text('{"id": 1}\n{"id": 2}\n')
     sink = {"plugin": "sql", "path": "rows.db", "table": "t", "mode": "upsert", "key": ["id"], "on_delete": "delete"}
     task = await run_task(client, source={"plugin": "jsonl", "path": "rows.jsonl"}, sink=sink)
     assert task.warnings == []
     rows.write_text('{"id": 1}\n{"id": 2,,}\n')
-    assert "on_delete also deletes" in str((await run_again(client, task)).warnings)
+    assert "on_delete is held back" in str((await run_again(client, task)).warnings)
+    assert query_sqlite(node, "rows.db", "SELECT id FROM t ORDER BY id") == [(1,), (2,)]
+    rows.write_text('{"id": 1}\n')
+    await run_again(client, task)
+    assert query_sqlite(node, "rows.db", "SELECT id FROM t") == [(1,)]
+
+
+def query_sqlite(node: RunningNode, name: str, statement: str) -> list[Any]:
+    with contextlib.closing(sqlite3.connect(node.root / name)) as db:
+        return db.execute(statement).fetchall()
+
+
+async def test_the_last_file_wins_and_a_replay_asks(client: AsyncClient, node: RunningNode) -> None:
+    for day, count in enumerate((4000, 400, 4000, 400), 1):
+        lines = [f'{{"id": {number}, "day": {day}}}\n' for number in range(count)]
+        (node.root / f"day{day}.jsonl").write_text("".join(lines) + '{"id": 1, "day": "oops"}\n' * (day == 1))
+    sink = {"plugin": "sql", "path": "days.db", "table": "t", "mode": "upsert", "key": ["id"]}
+    source = {"plugin": "jsonl", "path": "day?.jsonl"}
+    task = await run_task(client, source=source, sink=sink | {"types": {"day": "integer"}}, limits={"shards": 8})
+    assert query_sqlite(node, "days.db", "SELECT day, count(*) FROM t GROUP BY day") == [(3, 3600), (4, 400)]
+    with pytest.raises(ProblemError, match="could overwrite newer rows"):
+        await client.control_task(task.id, "retry", {"dead_letters": True})
+    await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)

@@ -57,7 +57,7 @@ from node.execution.host.shared_rate import SharedRate, TenantResources, qualify
 from node.problems import Refused
 from node.remote.buffer_sink import BufferSink
 from node.spec import connections
-from node.spec.effective import get_program_name, has_keys_in_all_sinks
+from node.spec.effective import deletes_rows, get_program_name, has_keys_in_all_sinks
 from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, list_namesakes, writes_into_source
 from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
@@ -434,6 +434,7 @@ class JobPlugins:
             stream=self.stream_name,
             needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample,
             generation=job.generation,
+            needs_order=any(table.get("mode") == "upsert" for table in self.spec.sink),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
@@ -512,6 +513,16 @@ class JobPlugins:
             token=job.token,
             key=table.get("key", ()) if table.get("mode") == "upsert" else (),
         )
+
+    def holds_back_deletes(self, index: int) -> bool:
+        """Check whether the run must not remove absent rows if it has dead letters, whose rows would seem absent."""
+        return self.sweeps_absent_rows(index) and not self.writes_to_buffer
+
+    def sweeps_absent_rows(self, index: int) -> bool:
+        """Check whether the run is a full upsert that deletes or marks the rows that it has not seen."""
+        table = self.spec.sink[index]
+        is_full = self.job.mode == "full" and self.job.replaces and not self.captures_changes
+        return is_full and table.get("mode") == "upsert" and deletes_rows(table)
 
     def _should_replace(self, index: int) -> bool:
         """A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh."""

@@ -324,7 +324,10 @@ class JobRun:
         await self._create_verified_sinks()
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            await sink.publish(self.plugins.build_summary(index, shards, counts.written))
+            summary = self.plugins.build_summary(index, shards, counts.written)
+            if dead and self.plugins.holds_back_deletes(index):
+                summary = msgspec.structs.replace(summary, replaces=False)
+            await sink.publish(summary)
             if self.job.fingerprints:
                 await store_fingerprint(self.plugins, index, sink)
 

@@ -17,7 +17,6 @@ from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_mi
 from node.execution.host.dead_letters import DeadLetters, add_digests
 from node.execution.host.plugins import Cadence, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
-from node.spec.effective import deletes_rows
 from state.facts import (
     STAGES,
     BoundNames,
@@ -208,12 +207,18 @@ class ShardProgress:
 
     def _list_warnings(self) -> tuple[str, ...]:
         """Return all warnings so far. They do not wait for a commit, because none may follow."""
-        if self.counts.dead and self._job.mode == "full" and self._job.replaces:
+        if self.counts.dead:
             self._warn_of_deleted_rows()
         return merge_schema_changes(self._live.warnings, self._plugins.notices.warnings)
 
     def _warn_of_deleted_rows(self) -> None:
-        if any(table.get("mode") == "upsert" and deletes_rows(table) for table in self._plugins.spec.sink):
+        sinks = range(len(self._plugins.spec.sink))
+        if any(map(self._plugins.holds_back_deletes, sinks)):
+            self._plugins.warn(
+                "on_delete is held back, because it would also remove the earlier rows of records that became dead "
+                "letters; correct these records in the source, and run the task again"
+            )
+        elif any(map(self._plugins.sweeps_absent_rows, sinks)):  # the main mesh does not know a site's dead letters
             self._plugins.warn(
                 "on_delete also deletes or marks the earlier rows of records that became dead letters; to get them "
                 "back, correct the records and run the task again"

@@ -243,7 +243,7 @@ class TaskControls:
 
     @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks/{id}/{action:run}", name="run_task", body=RunBody, **_DESTROY_WITH_BODY)
-    @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_DESTROY_WITH_BODY)
     async def control_task(
         self, change: Change, action: str, site: SiteParam = None, *, confirmed: Confirmed = False
     ) -> Reply[Task]:
@@ -257,7 +257,7 @@ class TaskControls:
     @post("/v1/tasks:{action:pause|resume|cancel}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:delete}", name="delete_tasks", body=Nothing, **_DESTROY_WITH_BODY)
     @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_DESTROY_WITH_BODY)
-    @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **_DESTROY_WITH_BODY)
     async def control_tasks(
         self,
         request: web.Request,
@@ -282,7 +282,7 @@ class TaskControls:
         "/v1/tenants/{tenant}/{action:pause|resume|cancel}", name="{action}_tenant", body=Nothing, **_CHANGE_WITH_BODY
     )
     @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **_DESTROY_WITH_BODY)
-    @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **_CHANGE_WITH_BODY)
+    @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **_DESTROY_WITH_BODY)
     async def control_tenant(
         self, request: web.Request, tenant: str, action: str, key: IdempotencyKey, *, confirmed: Confirmed = False
     ) -> Reply[MatchCount]:

@@ -30,12 +30,14 @@ class Segment(msgspec.Struct, frozen=True):
     """A part of an input file, by positions. `start` None: from the first record. `end` None: to the last.
 
     `content`: identifies the file, and in a plain file the bytes up to `end`; "" if this is not checked.
+    `is_new`: it has the flag `n`, whatever the other segments of its bundle have.
     """
 
     input_file: InputFile
     start: int | None = None
     end: int | None = None
     content: str = ""
+    is_new: bool = False
 
     @property
     def size(self) -> int:
@@ -70,9 +72,19 @@ def build_shard_plan(
     if len(segments) == 1:
         key, start, end = segments[0].content, segments[0].start, segments[0].end
     else:
-        start, end = None, [[part.content, part.start, part.end] for part in segments]
+        start, end = None, [_encode_segment(segment) for segment in segments]
         key = hashlib.blake2b(msgspec.json.encode(end), digest_size=8).hexdigest()
     return ShardPlan(key=f"{index:04d}{flags}-{key}", start=start, end=end, covers=covers, weight=weight)
+
+
+def _encode_segment(segment: Segment) -> list[Any]:
+    encoded = [segment.content, segment.start, segment.end]
+    return [*encoded, "n"] if segment.is_new else encoded
+
+
+def is_new_segment(plan: ShardPlan, number: int) -> bool:
+    """Check whether a segment of a bundle has its own flag `n`."""
+    return isinstance(plan.end, list) and "n" in plan.end[number][3:]
 
 
 def parse_shard_flags(plan: ShardPlan) -> str:
@@ -83,7 +95,7 @@ def parse_shard_flags(plan: ShardPlan) -> str:
 def parse_segments(plan: ShardPlan) -> list[tuple[str, int | None, int | None]]:
     """Return `(content, start, end)` of each segment of a shard."""
     if isinstance(plan.end, list):
-        return [tuple(part) for part in plan.end]
+        return [tuple(part[:3]) for part in plan.end]
     match = _SHARD_KEY.fullmatch(plan.key)
     return [(match["content"] if match else "", plan.start, plan.end)]
 

@@ -4,6 +4,8 @@ Shards are parts of a file, split exactly between records, or bundles of small f
 slice of the range, and each shard keeps the rows of its slice. If there are several slices, the plan reads all files
 once, to find where the rows of each slice begin and end.
 
+If a sink upserts, the last record of a key must stay. One shard then reads all files, in the order of their names.
+
 The plan fixes how much of a plain file is read. A shard never reads past its `end`, so the file may grow meanwhile.
 
 New data. The plan of an incremental or range run saves how far each file is read. The next run reads the new files, and
@@ -57,6 +59,7 @@ from plugins.files.reading.shards import (
     build_shard_plan,
     bundle_segments,
     identify_content,
+    is_new_segment,
     make_empty_segment,
     parse_segments,
     parse_shard_flags,
@@ -470,9 +473,10 @@ class FileSource(Source[FileOptionsT]):
         segments, flags = self._list_remaining_segments(context), parse_shard_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
-        make_filter = self._build_filter_factory(context, flags) if bound else None
         while numbered := await self._call_blocking(next, segments, None):
             number, segment = numbered
+            segment_flags = flags + "n" if is_new_segment(context.shard, number) else flags
+            make_filter = self._build_filter_factory(context, segment_flags) if bound else None
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             with contextlib.closing(reader):
                 await self._call_blocking(reader.prepare_output, context)
@@ -649,7 +653,7 @@ class FileSource(Source[FileOptionsT]):
                     "it and run again, and otherwise remove the file"
                 )
             self._plan_schema(request, whole)
-            return self._plan_shards(whole, size)
+            return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
         seen_files = request.source_state
         new, replaced, self.source_state, cut_files = find_unread_segments(
             inputs, seen_files, self._find_complete_end, self._offset_to_position
@@ -667,6 +671,10 @@ class FileSource(Source[FileOptionsT]):
             )
         if request.range is None:
             self._plan_schema(request, replaced + new)
+            if request.needs_order:
+                numbers = {input_file.name: number for number, input_file in enumerate(inputs)}
+                segments = replaced + [msgspec.structs.replace(segment, is_new=True) for segment in new]
+                return self._plan_ordered_shard(sorted(segments, key=lambda segment: numbers[segment.input_file.name]))
             plans = self._plan_shards(replaced, size)
             return plans + self._plan_shards(new, size, first=len(plans), flags="n")
         whole = [self._pin_whole_file(input_file) for input_file in inputs] if request.ranges or not seen_files else []
@@ -707,6 +715,10 @@ class FileSource(Source[FileOptionsT]):
             build_shard_plan(number, group, flags + self._column_flags, covers, size)
             for number, group in enumerate(groups, first)
         ]
+
+    def _plan_ordered_shard(self, segments: Sequence[Segment]) -> list[ShardPlan]:
+        flags = "n" if all(segment.is_new for segment in segments) else ""
+        return [build_shard_plan(0, segments, flags + self._column_flags, None, 0)] if segments else []
 
     def _split_segment(self, segment: Segment, size: float) -> list[Segment]:
         input_file = segment.input_file
