@@ -24,7 +24,7 @@ from plugins.option_decoding import build_schema, find_nearest_name
 from plugins.upstream import BUFFER_PREFIX, build_buffer_class
 
 OWN_PACKAGE = "collect-node"
-BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}
+BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
 KINDS = tuple(BASES)
 
@@ -38,8 +38,7 @@ class UnknownPlugin(Permanent):
         self.kind, self.name, self.known, self.reason = kind, name, known, reason
         self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
-        role = "source" if kind == "collector" else kind
-        super().__init__(f"{role} {name!r} does not load: {reason}" if reason else f"there is no {role} {name!r}{hint}")
+        super().__init__(f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}")
 
 
 class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,7 +122,7 @@ class Registry:
 
     def find_source(self, name: str) -> type[Source] | None:
         """Return the class, or None if there is no working source of this name."""
-        return cast("type[Source] | None", self.find_plugin("collector", name))
+        return cast("type[Source] | None", self.find_plugin("source", name))
 
     def locate_output(self, table: Mapping[str, Any]) -> OutputFiles | None:
         """Return the files that the sink with this table of a task writes; None if it writes none, or is unknown."""
@@ -131,7 +130,7 @@ class Registry:
         return plugin.locate_output(path) if plugin is not None and isinstance(path, str) else None
 
     def get_source(self, name: str) -> type[Source]:
-        return self.get("collector", name)
+        return self.get("source", name)
 
     def get_sink(self, name: str) -> type[Sink]:
         return self.get("sink", name)

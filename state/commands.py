@@ -120,7 +120,7 @@ class RunCommand(Command, frozen=True):
 class StartRun(RunCommand, frozen=True):
     """`force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
     generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
-    `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held`.
+    `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
     """
 
     kind = "run"

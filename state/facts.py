@@ -150,15 +150,15 @@ class BoundNames(Fact, frozen=True, array_like=True):
 
     columns: the tables and columns that may reach the sinks. A table has an empty list until it is read.
     bound: the names in the task that have matched, by stream.
-    held: the new columns that were held back. An empty list stands for a whole table.
+    held_back: the new columns that were held back. An empty list stands for a whole table.
     """
 
     columns: Fields = {}
     bound: Fields = {}
-    held: Fields = {}
+    held_back: Fields = {}
 
     def __bool__(self) -> bool:
-        return bool(self.columns or self.bound or self.held)
+        return bool(self.columns or self.bound or self.held_back)
 
     def add(self, other: "BoundNames | None") -> "BoundNames":
         if not other:
@@ -166,7 +166,7 @@ class BoundNames(Fact, frozen=True, array_like=True):
         return BoundNames(
             merge_fields(self.columns, other.columns),
             merge_fields(self.bound, other.bound),
-            merge_fields(self.held, other.held),
+            merge_fields(self.held_back, other.held_back),
         )
 
     def subtract(self, other: "BoundNames | None") -> "BoundNames":
@@ -175,7 +175,7 @@ class BoundNames(Fact, frozen=True, array_like=True):
         return BoundNames(
             subtract_fields(self.columns, other.columns),
             subtract_fields(self.bound, other.bound),
-            subtract_fields(self.held, other.held),
+            subtract_fields(self.held_back, other.held_back),
         )
 
 
@@ -251,7 +251,6 @@ class RunFact(Fact, frozen=True, array_like=True):
     cursor: the new cursor; set when the run succeeded.
     ranges: ranges that the run was to collect, in range mode.
     published: the finished shards are part of the published result.
-    checked: the steward had the sinks checked against the earlier runs, which version 1.0.0 did not.
     sink_generation: set if that check stopped the run: the newest generation in the sink.
     crashes: how often the task has hung or crashed a worker of its own since its last progress.
     load_ms: see `PluginContext.load_time`.
@@ -279,7 +278,6 @@ class RunFact(Fact, frozen=True, array_like=True):
     since: Any = None
     published: bool = False
     streams: dict[str, StreamProfile] = {}
-    checked: bool = False
     sink_generation: BoundedInt | None = None
     crashes: BoundedInt = 0
     load_ms: Millis = 0
@@ -414,7 +412,7 @@ class ShardProgress(Fact, frozen=True, array_like=True):
     code: str = ""
     at_ms: Millis = 0
     retry_ms: Millis = 0
-    high: Any = None
+    max_cursor: Any = None
     spent: StageTimes = ()
 
 
@@ -434,7 +432,7 @@ class EndedShard(Fact, frozen=True, array_like=True):
     attempt: BoundedInt = 1
     error: str = ""
     code: str = ""
-    high: Any = None
+    max_cursor: Any = None
     at_ms: Millis = 0
     spent: StageTimes = ()
 

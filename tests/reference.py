@@ -33,7 +33,6 @@ from plugins.sqlite import types as sqlite_types
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
 PART = re.compile(r"(<!-- generated: (?P<name>[\w -]+) -->\n).*?(<!-- end -->)", re.DOTALL)
-KINDS = {"collector": "source", "sink": "sink", "transform": "transform"}
 EXPLAINED = (
     r"\A.*?(?=\*\*Commands\*\*)",
     r"\n\*\*Connection\*\*:\n.*?(?=\n#|\Z)",
@@ -125,7 +124,7 @@ def load_project_plugins(*projects: Path) -> Registry:
         groups = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"]
         groups.pop("collect_node.sql_dialects", None)
         for group, points in groups.items():
-            kind = group.partition(".")[2].removesuffix("s").replace("source", "collector")
+            kind = group.partition(".")[2].removesuffix("s")
             for name, target in points.items():
                 registry.add(kind, name, EntryPoint(name, target, group).load())
     return registry
@@ -140,7 +139,7 @@ def _render_plugin_list() -> str:
     rows = [
         (
             f"[`{info.name}`]({_find_plugin_page(info)})",
-            KINDS[info.kind],
+            info.kind,
             _format_names(info.modes),
             info.effect or "",
             info.description,
@@ -152,7 +151,7 @@ def _render_plugin_list() -> str:
 
 def _find_plugin_page(info: PluginInfo) -> str:
     """The page that has the plugin's options, relative to docs/plugins."""
-    mark = f"<!-- generated: {KINDS[info.kind]} {info.name} -->"
+    mark = f"<!-- generated: {info.kind} {info.name} -->"
     for page in PAGES:
         if mark in page.read_text():
             return os.path.relpath(page, ROOT / "docs" / "plugins")
@@ -160,7 +159,7 @@ def _find_plugin_page(info: PluginInfo) -> str:
 
 
 def _render_plugin(role: str, name: str) -> str:
-    info = next(info for info in _describe_plugins() if (KINDS[info.kind], info.name) == (role, name))
+    info = next(info for info in _describe_plugins() if (info.kind, info.name) == (role, name))
     modes = [f"Modes: {_format_names(info.modes)}."] if info.modes else []
     return "\n\n".join([*modes, *_render_option_tables(info.options, role)])
 

@@ -406,14 +406,12 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
         identity: The text of the last `write_identity`.
         generation: The generation of the newest published run.
         run: The id of that run; "" if there is none.
-        lists_old_runs: False if runs from before the sink became `verifiable` have left no trace.
 
     """
 
     identity: str = ""
     generation: int = 0
     run: str = ""
-    lists_old_runs: bool = True
 
 
 class SinkContent(msgspec.Struct, frozen=True, kw_only=True):

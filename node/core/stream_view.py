@@ -80,7 +80,7 @@ def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int)
     row.error = next((status.error for status in statuses if status.error and status.state != "succeeded"), None)
     state, published = shards.get(make_publish_key(stream.name), ("", None))
     if state == "succeeded" and published is not None:
-        row.state, row.cursor = "partial" if totals.dead else "succeeded", ordering.unwrap_cursor(published.high)
+        row.state, row.cursor = "partial" if totals.dead else "succeeded", ordering.unwrap_cursor(published.max_cursor)
     else:
         row.state = _summarize_states(state for state, _ in shards.values())
     return row

@@ -276,7 +276,7 @@ class TaskReader:
 
     def _list_held_names(self, run: str, totals: Totals) -> list[str]:
         plan = merge.pick_plan(self.facts.runs[run]) if run in self.facts.runs else None
-        return describe_held_names(BoundNames().add(plan.names if plan else None).add(totals.names).held)
+        return describe_held_names(BoundNames().add(plan.names if plan else None).add(totals.names).held_back)
 
     def find_run(self, name: str) -> Run | None:
         """Describe a run, even one that was requested and has not begun. None if it is unknown, or no longer kept."""

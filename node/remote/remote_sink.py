@@ -139,7 +139,7 @@ class _SinkProxy:
         if reply.has_moved:
             raise PositionMoved(decode_builtins(reply.value))
         if (failure := reply.failure) is not None and failure.retryable:
-            raise Retryable(failure.error, after=failure.after, give_up_after=failure.patience, code=failure.code)
+            raise Retryable(failure.error, after=failure.after, give_up_after=failure.give_up_after, code=failure.code)
         if failure is not None:
             raise Permanent(failure.error, code=failure.code)
         if method == "write" and self.refuses_at_commit:

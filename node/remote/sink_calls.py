@@ -81,7 +81,7 @@ class SinkFailure(msgspec.Struct):
     code: str
     retryable: bool
     after: float | None = None
-    patience: float | None = None
+    give_up_after: float | None = None
 
 
 class SinkReply(msgspec.Struct):

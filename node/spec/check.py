@@ -38,7 +38,7 @@ from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
-from node.spec.plugins import KINDS, PluginChecker, describe_plugin_usage
+from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
@@ -165,7 +165,7 @@ class SpecChecker:
 
     def _check_url_credentials(self, spec: TaskSpec, problems: SpecProblems) -> None:
         for role, table in (("source", spec.source), *(("sink", sink) for sink in spec.sink)):
-            plugin = self._plugins.registry.find_plugin(KINDS[role], str(table.get("plugin")))
+            plugin = self._plugins.registry.find_plugin(role, str(table.get("plugin")))
             if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
                 refuse_url_credentials(table, f"/{role}", problems)
             refuse_crawl_credentials(table, f"/{role}", problems)

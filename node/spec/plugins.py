@@ -62,7 +62,6 @@ RESERVED_KEYS = {
     "sink": CONNECTION_KEYS | {"plugin", "placement", "key", "mode"},
 }
 _SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite", "duckdb")
-KINDS = {"source": "collector", "sink": "sink", "transform": "transform"}
 
 
 @dataclasses.dataclass(slots=True)
@@ -202,10 +201,10 @@ class PluginChecker:
         name = table.get("plugin")
         if not isinstance(name, str):
             problem = "'plugin' is missing" if name is None else f"expected a string, got {describe_type(name)}"
-            problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(KINDS[role]))
+            problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(role))
             return None
         try:
-            return self.registry.get(KINDS[role], name)
+            return self.registry.get(role, name)
         except UnknownPlugin as error:
             if error.reason is None and name.lower() in _SQL_SYSTEMS and "sql" in error.known:
                 remedy = 'use plugin = "sql"; its `url` names the database system'

@@ -26,7 +26,7 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
     generation, run = max(runs, default=(0, ""))
-    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run, lists_old_runs=False)
+    return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run)
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:

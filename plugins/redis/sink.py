@@ -147,7 +147,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             identity: Any = await redis.get(self._build_state_key(task, "identity")) or b""
             newest: Any = await redis.zrange(self._build_state_key(task, "published"), -1, -1) or [b"0 "]
         generation, _, run = newest[0].decode().partition(" ")
-        return SinkHistory(identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False)
+        return SinkHistory(identity=identity.decode(), generation=int(generation), run=run)
 
     async def read_content(self, task: str) -> SinkContent:
         """Only hashes count, because a list or a stream is never overwritten."""

@@ -40,9 +40,9 @@ class ShardedSource(NondeterministicSource):
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry = Registry()
-    registry.add("collector", "steady", DeterministicSource)
-    registry.add("collector", "unsteady", NondeterministicSource)
-    registry.add("collector", "sharded", ShardedSource)
+    registry.add("source", "steady", DeterministicSource)
+    registry.add("source", "unsteady", NondeterministicSource)
+    registry.add("source", "sharded", ShardedSource)
     registry.add("sink", "memory", MemorySink)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Registry, "from_entry_points", lambda: registry)

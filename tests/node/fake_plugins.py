@@ -78,9 +78,9 @@ class FakeRenameTransform(Transform):
 
 def registry() -> Registry:
     plugins = Registry()
-    plugins.add("collector", "files", FakeFileSource)
-    plugins.add("collector", "api", FakeApiSource)
-    plugins.add("collector", "queue", FakeQueueSource)
+    plugins.add("source", "files", FakeFileSource)
+    plugins.add("source", "api", FakeApiSource)
+    plugins.add("source", "queue", FakeQueueSource)
     plugins.add("sink", "store", FakeStoreSink)
     plugins.add("sink", "log", FakeLogSink)
     plugins.add("transform", "rename", FakeRenameTransform)

@@ -134,7 +134,7 @@ async def prepare_server(plugin: str, server: str, host: str, seconds: float) ->
 async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None:
     """Make all the calls of a run."""
     role, name = plugin.split()
-    kind = PLUGINS.get("collector" if role == "source" else role, name)
+    kind = PLUGINS.get(role, name)
     instance, sessions = kind(), SessionPool(NetworkRules(allow=["127.0.0.0/8"]))
     given = resolve_options(kind.Options, options, lambda _: "secret")
     await instance.initialize(make_context(given, roots=FolderRoots(folder), http=sessions.get_session))

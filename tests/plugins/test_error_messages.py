@@ -34,7 +34,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:py
 """The driver of MongoDB forgets a socket if its client is closed while it connects."""
 
 PLUGINS = load_project_plugins(ROOT)
-KINDS = {"source": "collector", "sink": "sink"}
 SECRET = "canary-5f1e"
 """The value of each secret. No message may have it."""
 LONG = random.Random(1).randbytes(100_000).hex()
@@ -101,7 +100,7 @@ SYSTEMS = {
 async def run_until_error(plugin: str, options: Any, folder: Path, network: NetworkRules | None = None) -> str:
     """The error with which a run ends."""
     role, _, name = plugin.partition(" ")
-    kind = PLUGINS.get(KINDS[role], name)
+    kind = PLUGINS.get(role, name)
     session = SessionPool(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
     instance, given = (
         kind(),
@@ -469,7 +468,7 @@ def test_a_missing_package_is_explained(
     role, _, name = plugin.partition(" ")
     options = insert_host(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
     with pytest.raises(OptionErrors) as caught:
-        decode_options(PLUGINS.get(KINDS[role], name).Options, options)
+        decode_options(PLUGINS.get(role, name).Options, options)
     (problem,) = caught.value.problems
     assert problem.message == f"needs the package {package}, which is not installed here"
     assert (

@@ -39,8 +39,8 @@ try:
 except OptionErrors as error:
     problems = [[one.pointer, one.message] for one in error.problems]
 print(json.dumps({
-    "versions": [info["collector:dates"].version, info["transform:pick"].version],
-    "modes": info["collector:dates"].modes, "picked": picked, "refused": refused, "problems": problems,
+    "versions": [info["source:dates"].version, info["transform:pick"].version],
+    "modes": info["source:dates"].modes, "picked": picked, "refused": refused, "problems": problems,
     "file": sys.modules[dates.__module__].__file__,
 }))
 """

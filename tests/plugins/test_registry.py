@@ -18,8 +18,8 @@ def make_entry_points(folder: Path, **entries: str) -> list[importlib.metadata.E
 
 def test_a_new_registry_has_only_the_plugins_added_to_it() -> None:
     registry = Registry()
-    assert registry.list_names("collector") == []
-    registry.add("collector", "bench", BenchSource)
+    assert registry.list_names("source") == []
+    registry.add("source", "bench", BenchSource)
     registry.add("sink", "discard", DiscardSink)
     assert registry.get_source("bench") is BenchSource
     assert registry.get_sink("discard") is DiscardSink
@@ -35,18 +35,18 @@ def test_a_new_registry_has_only_the_plugins_added_to_it() -> None:
 def test_installed_plugins_work() -> None:
     registry = Registry.from_entry_points()
     infos = {f"{info.kind}:{info.name}": info for info in registry.describe_all()}
-    for name in ("collector:csv", "collector:jsonl", "collector:sql", "collector:bench"):
+    for name in ("source:csv", "source:jsonl", "source:sql", "source:bench"):
         assert infos[name].error is None
     for name in ("sink:csv", "sink:jsonl", "sink:sqlite", "sink:discard"):
         assert infos[name].error is None
         assert infos[name].effect == ("at least once" if name == "sink:discard" else "exactly once")
-    effects = {name: infos[f"collector:{name}"].effect for name in ("csv", "rabbitmq", "redis")}
+    effects = {name: infos[f"source:{name}"].effect for name in ("csv", "rabbitmq", "redis")}
     assert effects == {"csv": "exactly once", "rabbitmq": "at least once", "redis": "at least once"}
-    assert infos["collector:csv"].modes == ["full", "incremental", "range"]
-    assert infos["collector:csv"].version == importlib.metadata.version("collect-node")
-    assert infos["collector:csv"].options["required"] == ["path"]
+    assert infos["source:csv"].modes == ["full", "incremental", "range"]
+    assert infos["source:csv"].version == importlib.metadata.version("collect-node")
+    assert infos["source:csv"].options["required"] == ["path"]
     msgspec.json.encode(registry.describe_all())
-    assert "collector:csv" in registry.list_versions()
+    assert "source:csv" in registry.list_versions()
 
 
 def test_a_broken_plugin_is_reported_and_the_others_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,9 +89,9 @@ def test_options_must_forbid_unknown_fields() -> None:
         async def write(self, batch: Batch) -> None: ...
 
     with pytest.raises(ValueError, match="Options must be a subclass"):
-        Registry().add("collector", "loose", Plugin)
+        Registry().add("source", "loose", Plugin)
     loose = msgspec.defstruct("Loose", [], bases=(PluginOptions,), forbid_unknown_fields=False)
     with pytest.raises(ValueError, match="forbid_unknown_fields"):
-        Registry().add("collector", "loose", type("Plugin", (BenchSource,), {"Options": loose}))
+        Registry().add("source", "loose", type("Plugin", (BenchSource,), {"Options": loose}))
     with pytest.raises(ValueError, match="lacks commit, open"):
         Registry().add("sink", "incomplete", Incomplete)

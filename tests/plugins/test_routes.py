@@ -44,7 +44,7 @@ async def read_records(
     url, tunnel = URL(options["url"]), None if ssh is None else Tunnel(ssh, LOCAL)
     rules = NetworkRules(allow=[] if ssh else ["127.0.0.0/8", "::1"])
     rules.route = Route(url.host or "", url.port or 0, tunnel, tls)
-    kind, sessions = PLUGINS.get("collector", plugin), SessionPool(rules)
+    kind, sessions = PLUGINS.get("source", plugin), SessionPool(rules)
     given = resolve_options(kind.Options, options, lambda _: "secret")
     source, request = kind(), make_request()
     await source.initialize(

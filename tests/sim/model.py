@@ -233,12 +233,12 @@ class ModelRunner:
         elif to >= end:
             if job.key.kind == "solo":
                 self.sink.publish(place[:2], (place[2],))
-            self._end_job(job, "done", position=to, high=to - 1 if to > start else None)
+            self._end_job(job, "done", position=to, max_cursor=to - 1 if to > start else None)
         elif job.key in self.stopping:
             self._end_job(job, "stopped", position=to)
         else:
             self._leave_bundle(job.key, "slow")
-            self.report(self._build_report(job, "progress", position=to, high=to - 1 if to > start else None))
+            self.report(self._build_report(job, "progress", position=to, max_cursor=to - 1 if to > start else None))
             self._read_chunk(job, to)
 
     def _count_records(self, job: Job, position: int, to: int) -> None:
@@ -253,7 +253,8 @@ class ModelRunner:
         counts = self.counts[job.key]
         copy = JobCounts(counts.read, counts.written, counts.skipped, counts.dead, counts.bytes)
         return JobReport(
-            key=job.key, state=state, token=job.token, counts=copy, held=self.opened.get(job.key), seconds=0.1,
+            key=job.key, state=state, token=job.token, counts=copy, initial_records=self.opened.get(job.key),
+            seconds=0.1,
             **fields,
         )  # fmt: skip
 
@@ -261,7 +262,7 @@ class ModelRunner:
         report = self._build_report(job, state, **fields)
         for table in (self.jobs, self.specs, self.stopping, self.counts, self.opened):
             table.pop(job.key, None)
-        if job.key in self.bundled and state == "done" and not report.held:
+        if job.key in self.bundled and state == "done" and not report.initial_records:
             bundle = self.bundled.pop(job.key)
             last = bundle not in self.bundled.values()
             self.report(BundleReport(bundle, [(report.counts, [job.key])], report.seconds, last))

@@ -38,7 +38,7 @@ from tests.sim.network import Network
 WALL = 1_800_000_000_000
 KEEP_RUNS = 2
 TICK = 0.2
-PLUGINS = {"collector:model": "1", "collector:solo": "1", "sink:model": "1", "sink:plain": "1", "transform:fields": "1"}
+PLUGINS = {"source:model": "1", "source:solo": "1", "sink:model": "1", "sink:plain": "1", "transform:fields": "1"}
 
 
 class Later(messages.ReplicaMessage, frozen=True, array_like=True):

@@ -1,1 +1,1 @@
-"""An example of a plugin package: the collector `dates` and the transform `pick`."""
+"""An example of a plugin package: the source `dates` and the transform `pick`."""

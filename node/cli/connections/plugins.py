@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from plugins.reference import OptionDoc
     from plugins.registry import PluginInfo
 
-ROLES = {"collector": "source", "sink": "sink", "transform": "transform"}
 """Kind of a plugin -> its table in a task file."""
 SHARED_FILES = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
@@ -40,7 +39,7 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 def _build_plugin_row(plugin: dict[str, Any]) -> dict[str, Any]:
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
     options = f"does not load: {plugin['error']}" if plugin.get("error") else options
-    return {"kind": ROLES[plugin["kind"]], "name": plugin["name"], "version": plugin["version"], "options": options}
+    return {"kind": plugin["kind"], "name": plugin["name"], "version": plugin["version"], "options": options}
 
 
 def show_plugin(
@@ -63,7 +62,7 @@ def show_plugin(
         known = sorted({name for kind in KINDS for name in registry.list_names(kind)})
         raise UsageError(f"there is no plugin {name!r} here; there are: {', '.join(known)}")
     if broken := next((info for info in matches if info.error is not None), None):
-        raise CommandError(f"{ROLES[broken.kind]} {name} does not load: {broken.error}")
+        raise CommandError(f"{broken.kind} {name} does not load: {broken.error}")
     if output == "table":
         print("\n\n\n".join("\n\n".join(_describe_plugin(info)) for info in matches))
     else:
@@ -73,7 +72,7 @@ def show_plugin(
 def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
     from plugins.reference import describe_tables
 
-    role = ROLES[info.kind]
+    role = info.kind
     head = {"modes": ", ".join(info.modes) or None, "stores records": info.effect, "version": info.version}
     yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
     for path, meaning, options in describe_tables(info.options, role):
@@ -97,7 +96,7 @@ def _wrap_text(text: str) -> str:
 def _build_option_rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
     from plugins.reference import describe_tables
 
-    for path, _, options in describe_tables(info.options, ROLES[info.kind]):
+    for path, _, options in describe_tables(info.options, info.kind):
         for option in options:
             words = {name: value.strip("`") for name, value in option._asdict().items() if name != "table"}
             yield {"plugin": info.name, "table": path, **words}
@@ -116,7 +115,7 @@ def create_plugin(
         collect plugins new weather-api
         collect plugins new warehouse --sink
     """
-    _check_plugin_name(name, "sink" if sink else "collector")
+    _check_plugin_name(name, "sink" if sink else "source")
     folder, package = Path(f"collect-{name}"), f"collect_{name.replace('-', '_')}"
     try:
         folder.mkdir()

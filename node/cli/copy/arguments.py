@@ -22,7 +22,6 @@ from node.spec import addresses
 from node.spec.addresses import SUFFIXES, split_suffix
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
-from node.spec.plugins import KINDS
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
@@ -343,7 +342,7 @@ def apply_setting(task: Table, setting: str) -> None:
 def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
     """Replace each credential by the name of a secret, if the plugin takes a secret there."""
     table = draft.table[role]
-    if not isinstance(table, dict) or not (plugin := registry.find_plugin(KINDS[role], str(table.get("plugin")))):
+    if not isinstance(table, dict) or not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
         return
     for parent, key in list(_find_texts(table)):
         if is_credential(key) or re.search(r"(?<!host)[_-]key$|^(connection_string|passphrase)$", key.lower()):

@@ -192,7 +192,7 @@ class Copier:
             await self._reload_rows()
         elif reader is None or self._options.full_refresh or is_edited or not all(map(self._is_own, written)):
             await self._start_over()
-        elif self._options.accept_new and collect_bound_names(reader.live_task).held:
+        elif self._options.accept_new and collect_bound_names(reader.live_task).held_back:
             await (self._start_run() if job.adds_records else self._start_over())
         else:
             await self._continue_copy(reader, is_changed=is_changed)
@@ -241,7 +241,7 @@ class Copier:
         if not self._options.accept_new:
             return run
         reader = self._node.open_task()
-        run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held)
+        run = msgspec.structs.replace(run, accepted=collect_bound_names(reader.live_task).held_back)
         self.result.warnings += explain_acceptance(run, reader)
         return run
 

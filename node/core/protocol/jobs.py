@@ -54,7 +54,6 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     `created_ms`: when the task was submitted. This is its identity, which a restore and a move keep. Further times are
     those of simultaneous submits through other nodes. `request`: a hash of the mesh and the submit's Idempotency-Key.
     `last_run`, `last_run_with_records`: the newest published runs of the job's generation, other than the job's own.
-    `checked`: the latter was published by a version that checks sinks.
     `later_runs`: runs that ended after `last_run`, and got far enough that a sink may have published them.
     `accept_sink`: the user has decided that the run continues with the sinks as they are.
     """
@@ -63,7 +62,6 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     request: str
     last_run: str = ""
     last_run_with_records: str = ""
-    checked: bool = True
     later_runs: tuple[str, ...] = ()
     accept_sink: bool = False
 
@@ -83,7 +81,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `spec`: the task's spec as canonical JSON.
     `plan`: the shard to run.
     `resume`: the last position in the ledger. It is a hint; the position that the sink holds decides.
-    `high`: the largest value of the incremental field committed up to `resume`.
+    `max_cursor`: the largest value of the incremental field committed up to `resume`.
     `rate`: this shard's share of the task's `limits.rate`, in units per second.
     `dead_budget`: how many dead letters the shard may still set aside before it fails.
     `letters`: the records of a dead-letter replay, which take the place of the source. Their positions are 1..n; None
@@ -137,8 +135,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     origin: str = ""
     complete: bool = True
     pause: bool = False
-    high: Any = None
-    least: int = 0
+    max_cursor: Any = None
+    min_records: int = 0
     notes: dict[str, Any] = {}
     passed: tuple[int, ...] = ()
     known: Fields = {}
@@ -266,19 +264,19 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An executor's report on a job. `state`:
 
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
-    "done"      a shard, solo or publish job has finished: position, counts, high, letters
+    "done"      a shard, solo or publish job has finished: position, counts, max_cursor, letters
     "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state; schema
     "failed"    error, code, retryable, after; position, counts
     "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
 
     `position` is always one that the sink has committed. `counts` are totals of this attempt.
-    `held`: records that the sink already held when this attempt opened it; None if the sink does not know. If it is
-    set, the shard's total is `held + counts.written`.
-    `high`: the largest value of the incremental field that this shard has committed.
+    `initial_records`: records that the sink already held when this attempt opened it; None if the sink does not know.
+    If it is set, the shard's total is `initial_records + counts.written`.
+    `max_cursor`: the largest value of the incremental field that this shard has committed.
     `reached`: how far the source was read, committed or not.
     `after`: seconds that the source asks to wait before the next attempt.
-    `patience`: the source is not broken, it only asks to wait. The shard is tried again until it has made no progress
-    for that many seconds.
+    `give_up_after`: the source is not broken, it only asks to wait. The shard is tried again until it has made no
+    progress for that many seconds.
     `lost_shards`: finished shards that must run again, because a sink has lost their records.
     `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
     `published`: the job that planned has also run the only shard and published the run. The report has the position
@@ -291,8 +289,8 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     token: Token
     position: Any = None
     counts: JobCounts = msgspec.field(default_factory=JobCounts)
-    held: int | None = None
-    high: Any = None
+    initial_records: int | None = None
+    max_cursor: Any = None
     plans: tuple[ShardPlan, ...] = ()
     since: Since | None = None
     letters: tuple[DeadLetter, ...] = ()
@@ -302,7 +300,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     after: float | None = None
     seconds: float = 0.0
     attempt: int = 1
-    patience: float | None = None
+    give_up_after: float | None = None
     reached: Any = None
     notes: dict[str, Any] = {}
     spent: StageTimes = ()

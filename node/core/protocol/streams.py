@@ -43,7 +43,6 @@ def _narrow_past(past: TaskPast, stream: StreamPlan, state: StreamState) -> Task
         past,
         last_run=state.published,
         last_run_with_records=state.published_with_records,
-        checked=True,
         later_runs=tuple(run for run in state.attempted if run > state.published),
         accept_sink=past.accept_sink or stream.refreshes,
     )

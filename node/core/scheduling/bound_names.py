@@ -26,7 +26,7 @@ def merge_task_names(task: TaskFacts, *, without: str = "") -> BoundNames:
     """
     merged = BoundNames()
     for names in _iter_names(task, without):
-        held_columns = {stream: columns for stream, columns in merged.held.items() if columns}
+        held_columns = {stream: columns for stream, columns in merged.held_back.items() if columns}
         merged = BoundNames(merged.columns, merged.bound, held_columns).add(names)
     return merged
 
@@ -50,7 +50,7 @@ def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
     columns = names.columns
     for request in task.desired.requests:
         columns = merge_fields(columns, request.accepted)
-    return BoundNames(columns, names.bound, subtract_fields(names.held, columns))
+    return BoundNames(columns, names.bound, subtract_fields(names.held_back, columns))
 
 
 def describe_held_names(held: Fields) -> list[str]:

@@ -70,7 +70,7 @@ class _JobLease:
         if report.position is None:
             return report
         self.positions.append(report.position)
-        keep_position = not self.diverged or report.held is not None or report.state == "done"
+        keep_position = not self.diverged or report.initial_records is not None or report.state == "done"
         return report if keep_position else msgspec.structs.replace(report, position=None)
 
 

@@ -25,30 +25,29 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
     """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
     own = run.origin or run.name
     published = {
-        old.published: (True, True)  # run -> whether it has records, and whether it was checked
+        old.published: True  # run -> whether it has records
         for summary in task.facts.summaries
         for old in summary.collected
         if old.generation == run.generation
     }
     if run.generation == 0 and task.has_bulk_outcome(FIRST_RUN):
-        published[FIRST_RUN] = (False, False)  # only full runs end in bulk, and their records are not checked
+        published[FIRST_RUN] = False  # only full runs end in bulk, and their records are not checked
     attempted = set()
     for name, facts in task.facts.runs.items():
         fact = merge.pick_run_fact(facts.facts)
         if fact is None or fact.generation != run.generation or fact.state not in merge.TERMINAL:
             continue
         if fact.published:
-            published[fact.origin or name] = (fact.totals.written > 0, fact.checked)
+            published[fact.origin or name] = fact.totals.written > 0
         if fact.published or fact.totals.written or fact.shards.get("succeeded"):
             attempted.add(fact.origin or name)
     published.pop(own, None)
     last_run = max(published, default="")
-    with_records = max((name for name, (has_records, _) in published.items() if has_records), default="")
+    with_records = max((name for name, has_records in published.items() if has_records), default="")
     return replace(
         build_initial_past(task.group, mesh_id),
         last_run=last_run,
         last_run_with_records=with_records,
-        checked=not with_records or published[with_records][1],
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
         accept_sink=is_sink_accepted(task, run),
     )

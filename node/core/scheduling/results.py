@@ -216,7 +216,9 @@ class ResultRecorder:
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         counts, base, before = report.counts, shard.base, shard.totals
-        written = base.written + counts.written if report.held is None else report.held + counts.written
+        written = (
+            base.written + counts.written if report.initial_records is None else report.initial_records + counts.written
+        )
         if report.state == "progress" and written < before.written:
             return  # a later report has arrived first
         if report.position is not None:
@@ -233,7 +235,7 @@ class ResultRecorder:
         if counts.names:  # only what no shard has reported, as thousands of shards repeat them
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
         shard.totals = Totals(read, written, skipped, dead, size, drops, fields, changed, changes, warnings, names)
-        shard.max_cursor = merge_reported(shard.max_cursor, report.high)
+        shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
         if not is_companion_name(task.group.name):
             self.counters.add_progress(task.tenant, before, shard.totals)
@@ -352,11 +354,11 @@ class ResultRecorder:
 
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         shard.error, shard.code = report.error, report.code
-        shard.count_failure(self.scheduler.now, throttled=report.patience is not None)
+        shard.count_failure(self.scheduler.now, throttled=report.give_up_after is not None)
         retry = self.scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
         if quarantined or _should_retry_shard(shard, report, retry, self.scheduler.now):
-            attempt, exact = shard.throttled_attempts or shard.stalled_attempts or 1, report.patience is not None
+            attempt, exact = shard.throttled_attempts or shard.stalled_attempts or 1, report.give_up_after is not None
             delay = compute_retry_delay(retry, attempt, self.scheduler.rng, after=report.after, exact=exact)
             shard.release()
             shard.attempt += 1
@@ -569,6 +571,6 @@ def _describe_failure(run: LiveRun) -> str:
 
 def _should_retry_shard(shard: LiveShard, report: JobReport, retry: Retry, now: float) -> bool:
     """Check whether a shard that failed gets another attempt."""
-    if report.patience is not None:
-        return now - shard.stuck_since < report.patience
+    if report.give_up_after is not None:
+        return now - shard.stuck_since < report.give_up_after
     return report.retryable and shard.stalled_attempts < retry.attempts

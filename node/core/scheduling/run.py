@@ -290,7 +290,6 @@ class LiveRun:
             crashes=self.crashes,
             load_ms=self.load_ms,
             streams=trim_profiles(self.streams, self.shards.sum_totals().read) if finished_ms and self.streams else {},
-            checked=True,
             sink_generation=self.sink_generation,
             loaded=self.loaded,
             upstream=self.upstream,

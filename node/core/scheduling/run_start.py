@@ -398,8 +398,8 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         known=run.known_fields,
         names=_find_bound_names(task, run),
         pause=task.needs_quorum,
-        high=shard.max_cursor,
-        least=run.min_records if run.solo or plans else 0,
+        max_cursor=shard.max_cursor,
+        min_records=run.min_records if run.solo or plans else 0,
         notes=source_state,
         schema=run.schema,
         load_ms=run.load_ms,
@@ -418,7 +418,7 @@ def _find_bound_names(task: LiveTask, run: LiveRun) -> BoundNames | None:
     else:
         names = run.bound_names or collect_bound_names(task, without=run.origin or run.name)
         run.bound_names = None if run.phase == "plan" else names  # the plan adds to them
-    return structs.replace(names, held={}) or None
+    return structs.replace(names, held_back={}) or None
 
 
 def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | None:

@@ -105,7 +105,7 @@ class LiveShard:
 
     def resume_from_shard(self, ended: EndedShard) -> None:
         """Continue where the shard of an earlier run has stopped."""
-        self.position, self.max_cursor = ended.position, ended.high
+        self.position, self.max_cursor = ended.position, ended.max_cursor
         self.base = self.totals = ended.totals
         if ended.position is not None or ended.totals != _ZERO_TOTALS:
             self._mark_begun()
@@ -119,14 +119,14 @@ class LiveShard:
         self.error, self.code, self.max_cursor, self.at_ms = (
             progress.error,
             progress.code,
-            progress.high,
+            progress.max_cursor,
             progress.at_ms,
         )
 
     def restore_outcome(self, ended: EndedShard) -> None:
         self.state, self.position, self.attempt = ended.state, ended.position, ended.attempt
         self.base = self.totals = ended.totals
-        self.error, self.code, self.max_cursor = ended.error, ended.code, ended.high
+        self.error, self.code, self.max_cursor = ended.error, ended.code, ended.max_cursor
         self.node = NodeId(ended.node) if ended.node else None
         self.at_ms, self.spent = ended.at_ms, ended.spent
 

@@ -51,7 +51,7 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
         state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
         if ended.state == "succeeded" if ended else fact.published and not stream.name:
             with_records = sink_run if stream.name in filled else ""
-            cursor = ended.high if ended else None
+            cursor = ended.max_cursor if ended else None
             state = StreamState(stream, name, cursor, stream.source_state, sink_run, with_records, [sink_run])
         yield state
 

@@ -426,7 +426,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     if spec.sites is not None:
         return derive_sink_requirements(spec, roots, origin)
     transforms = list_all_transforms(spec)
-    plugins = [f"collector:{spec.source['plugin']}"]
+    plugins = [f"source:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
     plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]

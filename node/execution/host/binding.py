@@ -302,7 +302,7 @@ class NameBinder:
         if is_followed or is_named or (is_first_look and not self._earlier.columns) or not self._holds_columns(name):
             self.found = self.found.add(BoundNames(columns={name: []}))
             return True
-        if name not in self.found.held:
+        if name not in self.found.held_back:
             self._report_held({name: []}, f"the new table {name!r} is held back", "set skip = true for it in [streams]")
         return False
 
@@ -345,7 +345,7 @@ class NameBinder:
             self.found = self.found.add(BoundNames(columns={stream: [*dict.fromkeys(names)]}))
 
     def _remove_new_fields(self, stream: str, batch: Batch, new: Sequence[str]) -> Batch:
-        held = self.found.held.get(stream, ())
+        held = self.found.held_back.get(stream, ())
         subject = f"new columns of {stream!r}" if stream else "new columns"
         if (unreported := [name for name in new if name not in held]) and len(held) < MAX_NEW_FIELDS:
             text = f"{subject} are held back: {_format_names(unreported)}"
@@ -365,7 +365,7 @@ class NameBinder:
         return batch
 
     def _report_held(self, held: Fields, text: str, alternative: str) -> None:
-        self.found = self.found.add(BoundNames(held=held))
+        self.found = self.found.add(BoundNames(held_back=held))
         self._alerts.append(f"{text}; the task hides fields, so {alternative}, or run `{self._accept_command}`")
         self._warn(self._alerts[-1])
 

@@ -298,7 +298,9 @@ class JobRun:
         if publish and not pipeline.published:
             await pipeline.close()
             progress, counts = pipeline.progress, pipeline.progress.counts
-            if error := explain_unusable_run(counts.read, progress.records, counts.drops, min_records=self.job.least):
+            if error := explain_unusable_run(
+                counts.read, progress.records, counts.drops, min_records=self.job.min_records
+            ):
                 raise Permanent(error, code="nothing-usable")
             if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
                 if self.job.since and progress.first_fields and self.job.since.field not in progress.first_fields:
@@ -391,7 +393,7 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
         # A plugin that connects again has the password from the start of its job. The next attempt has the new one.
         "retryable": fault.retryable or (fault.code == "credentials" and plugins.has_outdated_credentials()),
         "after": fault.after,
-        "patience": fault.patience,
+        "give_up_after": fault.give_up_after,
         "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
         "sink_generation": error.generation if isinstance(error, SinkConflict) else None,
     }
@@ -411,14 +413,14 @@ def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] 
 class JobFailure(msgspec.Struct, frozen=True):
     """What went wrong in a job.
 
-    `after`, `patience`: the two times of a `Retryable`. `expected`: the plugin raised the error on purpose.
+    `after`, `give_up_after`: the two times of a `Retryable`. `expected`: the plugin raised the error on purpose.
     """
 
     code: str
     message: str
     retryable: bool
     after: float | None = None
-    patience: float | None = None
+    give_up_after: float | None = None
     expected: bool = True
 
 
@@ -432,8 +434,8 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
     match error:
-        case Retryable(after=after, give_up_after=patience):
-            return JobFailure(error.code, message, retryable=True, after=after, patience=patience)
+        case Retryable(after=after, give_up_after=give_up_after):
+            return JobFailure(error.code, message, retryable=True, after=after, give_up_after=give_up_after)
         case CollectError():
             return JobFailure(error.code, message, retryable=not isinstance(error, Permanent | RecordError))
         case OSError():

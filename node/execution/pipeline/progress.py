@@ -48,7 +48,7 @@ class ShardProgress:
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""
-        self._pending_cursor = self._max_cursor = resume_maximum(job.high)
+        self._pending_cursor = self._max_cursor = resume_maximum(job.max_cursor)
         self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
         self._initial_records: int | None = None
         self._unsent_letters: list[DeadLetter] = []
@@ -89,7 +89,7 @@ class ShardProgress:
         """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
         live, job = self._live, self._job
         records = (self._initial_records or 0) + live.written
-        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.least)
+        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.min_records)
         obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
         return None if obstacle or self.letters.uncommitted else records
 
@@ -194,10 +194,10 @@ class ShardProgress:
         """Return the progress fields of the job's final report."""
         return {
             "position": self.position,
-            "held": self._initial_records,
+            "initial_records": self._initial_records,
             "spent": self._round_stage_times(),
             "streams": self._streams,
-            "high": self.max_cursor,
+            "max_cursor": self.max_cursor,
             "letters": self._flush_letters(),
             "counts": msgspec.structs.replace(self.counts, warnings=self._list_warnings(), names=self._get_names()),
         }
@@ -249,8 +249,8 @@ class ShardProgress:
                 counts=msgspec.structs.replace(
                     self._live, written=self.counts.written, warnings=self._list_warnings(), names=self._get_names()
                 ),
-                held=self._initial_records,
-                high=self.max_cursor,
+                initial_records=self._initial_records,
+                max_cursor=self.max_cursor,
                 letters=letters,
                 reached=self._reached,
                 spent=self._round_stage_times(),

@@ -194,8 +194,6 @@ def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFact
     if not expected or (history.generation, history.run) >= (job.generation, expected):
         hint = "If another program removes them on purpose, set expect.consumed = true"
         return sink.missing and f"published records are missing: {sink.missing}. {hint}"
-    if not (past.checked or history.lists_old_runs):
-        return ""
     if history.run:
         return (
             f"its last run is {history.run}, but run {expected} was published later; it was probably restored from a "

@@ -212,7 +212,7 @@ def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
     ranges = [shard.covers for plan in run.plans.values() for shard in plan.shards]
     if erasure.occurs_in_checkpoint(positions, ranges):
         yield _SHARDS
-    cursors = [shard.high for shard in shards] + [fact.cursor for fact in run.facts.values()]
+    cursors = [shard.max_cursor for shard in shards] + [fact.cursor for fact in run.facts.values()]
     if erasure.occurs_in_checkpoint([plan.notes for plan in run.plans.values()], cursors):
         yield _CURSOR
     yield from _find_remains_in_streams([stream for plan in run.plans.values() for stream in plan.streams], erasure)

@@ -720,7 +720,7 @@ def _start_run(
     else:
         start = StartRun(run, accept_sink=options.accept_sink)
     if options.accept_new:
-        start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held)
+        start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held_back)
     return commands + ((_restart_capture(reader, start) if restarts else []) or [start])
 
 

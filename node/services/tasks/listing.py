@@ -181,7 +181,7 @@ class TaskLists:
         answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
-        items = _apply_newer_filters(tasks[:limit], selection)
+        items = tasks[:limit]
         return TaskPage(items=items, next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
@@ -195,7 +195,7 @@ class TaskLists:
         answers, missing = await self._search_mesh(call)
         tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
         return TaskPage(
-            items=_apply_newer_filters(tasks[int(cursor) : end], selection),
+            items=tasks[int(cursor) : end],
             next=str(end) if len(tasks) > end else None,
             partial=bool(missing),
             missing=missing,
@@ -217,11 +217,6 @@ class TaskLists:
 
         answers = await asyncio.gather(*(search_node(node, slots) for node, slots in sorted(by_node.items())))
         return answers, [format_slot(slot, self._core.config.region) for slot in sorted(missing)]
-
-
-def _apply_newer_filters(tasks: list[Task], selection: TaskSelector) -> list[Task]:
-    """Nodes of an earlier version ignore `dead_letters`. An action on the selection must not reach all their tasks."""
-    return [task for task in tasks if task.dead_letters or not selection.dead_letters]
 
 
 def _build_cursor_error() -> Refused:

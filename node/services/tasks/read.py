@@ -249,10 +249,7 @@ class TaskReads:
         return await self._replicas.read_about(task, ReadLetterGroups)
 
     async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int, cause: str | None) -> DeadLetterPage:
-        page = await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit, cause))
-        if cause and not all(letter.cause for letter in page.items):  # a node of an earlier version ignores it
-            page.items = [letter for letter in explain_letters(page.items) if letter.cause == cause]
-        return page
+        return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit, cause))
 
     async def _stream_letters(self, task: TaskRef, cursor: str | None, cause: str | None) -> AsyncIterator[bytes]:
         while True:

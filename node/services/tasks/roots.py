@@ -13,7 +13,7 @@ from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.companions import OPTION, is_companion
 from node.spec.effective import has_placed_sides
-from node.spec.plugins import KINDS, RESERVED_KEYS
+from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from plugins.option_decoding import decode_options
 from plugins.registry import Registry
@@ -80,7 +80,7 @@ def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
 
 
 def _list_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[str]:
-    plugin = registry.find_plugin(KINDS[role], str(table["plugin"]))
+    plugin = registry.find_plugin(role, str(table["plugin"]))
     if plugin is None or plugin.list_paths is Plugin.list_paths:
         return ()
     options = {name: value for name, value in table.items() if name not in RESERVED_KEYS[role]}
@@ -89,7 +89,7 @@ def _list_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[s
 
 def inspect_plugin(registry: Registry, role: str, table: PluginTable) -> PluginUse:
     """Tell the scheduler what one plugin of a task uses."""
-    if (plugin := registry.find_plugin(KINDS[role], str(table["plugin"]))) is None:
+    if (plugin := registry.find_plugin(role, str(table["plugin"]))) is None:
         return PluginUse()
     runs_sql = issubclass(plugin, Sink) and plugin.execute_sql is not Sink.execute_sql
     try:

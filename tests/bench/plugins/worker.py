@@ -73,7 +73,7 @@ class InProcessWorker:
         self.folder = folder
         rules = NetworkRules(allow=["127.0.0.0/8"])
         registry = Registry.from_entry_points()
-        registry.add("collector", "ready", PreloadedSource)
+        registry.add("source", "ready", PreloadedSource)
         registry.add("sink", "slow", SlowSink)
         self._web = SessionPool(rules)
         self._host = PluginHost(

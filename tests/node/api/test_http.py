@@ -245,7 +245,7 @@ async def test_the_client_lists_and_controls_the_nodes_of_a_mesh(tmp_path: Path)
             forgotten = await client.forget_node(second.app.me)
             assert (forgotten.id, forgotten.state) == (second.app.me, "left")
             kinds = {(plugin["kind"], plugin["name"]) for plugin in await client.list_plugins()}
-            assert ("collector", "csv") in kinds
+            assert ("source", "csv") in kinds
             assert (await client.get_node_health()).status == "ok"
 
 

@@ -39,7 +39,7 @@ def make_spec(plugin: str = "solo", **fields: Any) -> bytes:
 
 
 def make_node_facts(name: str, **fields: Any) -> NodeFacts:
-    plugins = {"collector:solo": "1", "collector:many": "1", "sink:s": "1", "transform:t": "1"}
+    plugins = {"source:solo": "1", "source:many": "1", "sink:s": "1", "transform:t": "1"}
     return NodeFacts(name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields)
 
 
@@ -202,7 +202,7 @@ class CoreHarness:
         if fails:
             self.end_job(self.only_job("shard"), "failed", retryable=False)
             return
-        self.end_job(self.only_job("shard"), written=written, high=number, **fields)
+        self.end_job(self.only_job("shard"), written=written, max_cursor=number, **fields)
         self.advance()
         self.end_job(self.only_job("publish"))
 

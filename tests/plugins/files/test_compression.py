@@ -83,8 +83,8 @@ async def test_compression_none_overrides_the_file_extension(tmp_path: Path) -> 
 
 def make_registry() -> Registry:
     plugins = registry()
-    plugins.add("collector", "csv", CsvSource)
-    plugins.add("collector", "jsonl", JsonlSource)
+    plugins.add("source", "csv", CsvSource)
+    plugins.add("source", "jsonl", JsonlSource)
     return plugins
 
 

@@ -133,7 +133,7 @@ const DESTINATIONS = [
 /** List the gallery for 'source' or 'sink'. Each entry has the `info` of its plugin, from `GET /v1/plugins`. */
 export function listEntries(role, plugins) {
   const known = role === 'source' ? SOURCES : DESTINATIONS;
-  const installed = plugins.filter(({ kind }) => kind === (role === 'source' ? 'collector' : 'sink'));
+  const installed = plugins.filter(({ kind }) => kind === role);
   const covered = new Set([...known.flatMap(({ plugin, changes }) => [plugin, changes]), role === 'sink' && 'sqlite']);
   const others = installed.filter(({ name }) => !covered.has(name)).map(({ name, description }) =>
     ({ ...describeProgram(name, formatLabel(name), description), logo: 'plugin violet', isForeign: true }));

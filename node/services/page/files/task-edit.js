@@ -9,7 +9,6 @@ import { card, table } from './show.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
 const TOML = 'application/toml';
-const PLUGIN_KINDS = { source: 'collector', sink: 'sink' };
 const text = (description, example) => ({ type: 'string', description, examples: [example] });
 const whole = (description, example) => ({ type: 'integer', description, examples: [example] });
 const SCHEDULE_OPTIONS = {
@@ -123,7 +122,7 @@ function showForm(session) {
 }
 
 function renderPlugin({ plugins }, kind, values, pointer) {
-  const plugin = plugins.find((each) => each.kind === PLUGIN_KINDS[kind] && each.name === values?.plugin);
+  const plugin = plugins.find((each) => each.kind === kind && each.name === values?.plugin);
   if (!plugin) return null;
   const isSecret = (name) => JSON.stringify(plugin.options.properties[name]).includes('"secret"');
   const names = Object.keys(plugin.options.properties ?? {});

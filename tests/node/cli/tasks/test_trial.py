@@ -113,7 +113,7 @@ class ShortNameTransform(Transform):
 def plugins(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of this environment, and the two above."""
     registry = Registry.from_entry_points()
-    registry.add("collector", "leaky", PasswordLeakingSource)
+    registry.add("source", "leaky", PasswordLeakingSource)
     registry.add("transform", "short", ShortNameTransform)
     monkeypatch.setattr(Registry, "from_entry_points", lambda: registry)
 

@@ -25,7 +25,7 @@ def run_until_publish(desk: CoreHarness, **fields: object) -> str:
     (task,) = desk.submit(make_spec("many", **fields))
     desk.end_plan(desk.only_job("plan"), "x")
     desk.advance()
-    desk.end_job(desk.only_job("shard"), high=50, written=1)
+    desk.end_job(desk.only_job("shard"), max_cursor=50, written=1)
     return task
 
 
@@ -80,7 +80,7 @@ def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(
     desk.advance()
     assert desk.stops == [(job.key, False)]
     assert desk.run_state(task) != "cancelled"
-    desk.end_job(job, message, high=50, written=1)
+    desk.end_job(job, message, max_cursor=50, written=1)
     desk.advance()
     assert desk.run_state(task) == state
 
@@ -133,7 +133,7 @@ def test_the_next_steward_learns_the_result_of_a_cancelled_publish() -> None:
     steward, executor, task = lease_to_remote_executor("many")
     executor.end_plan(executor.only_job("plan"), "x")
     advance_all([steward, executor], 1.0)
-    executor.end_job(executor.only_job("shard"), high=50, written=1)
+    executor.end_job(executor.only_job("shard"), max_cursor=50, written=1)
     advance_all([steward, executor], 1.0)
     job = executor.only_job("publish", task)
     steward.send_command(task, "cancel")

@@ -75,7 +75,7 @@ def test_a_new_steward_runs_only_the_steps_and_keeps_the_cursor() -> None:
     (task,) = desks[0].submit(make_spec("many", steps=[{"sql": "ANALYZE"}], **INCREMENTAL))
     deliver_messages(*desks)
     advance_all(desks, 3)
-    complete_run(desks, task, high=7)
+    complete_run(desks, task, max_cursor=7)
     steward = find_steward(desks, task)
     assert steward.only_job("steps").records == 1
     rest = fail_over(desks, steward)

@@ -81,7 +81,7 @@ def test_a_solo_job_learns_whether_records_were_published() -> None:
 def test_a_small_first_run_gets_the_expected_records_as_its_minimum() -> None:
     desk = start_single_node()
     desk.submit(make_spec(expect={"records": 1000}))
-    assert desk.only_job("solo").least == 1000
+    assert desk.only_job("solo").min_records == 1000
 
 
 def test_a_small_run_reports_the_records_that_its_source_dropped() -> None:

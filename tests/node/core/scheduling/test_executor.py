@@ -86,7 +86,9 @@ def test_a_job_is_never_sent_back_to_the_position_of_another_execution(
     bench.lease_job(job)
     bench.executor.handle_report(JobReport(key=job.key, state="progress", token=job.token, position=9), 0.0)
     bench.lease_job(msgspec.structs.replace(bench.make_job("t", epoch=2), resume=resume), NEW)
-    bench.executor.handle_report(JobReport(key=job.key, state="stopped", token=job.token, position=12, held=held), 0.0)
+    bench.executor.handle_report(
+        JobReport(key=job.key, state="stopped", token=job.token, position=12, initial_records=held), 0.0
+    )
     assert [report.position for _, report in bench.flush_reports()] == [expected]
 
 

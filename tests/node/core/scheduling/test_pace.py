@@ -59,6 +59,6 @@ def test_records_read_under_an_earlier_steward_do_not_count_in_the_rate() -> Non
     desk.advance()
     for second in range(1, 11):
         again = desk.only_job("shard")
-        desk.end_job(again, "progress", held=5000, counts=JobCounts(read=10 * second), reached=5)
+        desk.end_job(again, "progress", initial_records=5000, counts=JobCounts(read=10 * second), reached=5)
         desk.advance(1.0)
     assert get_current_run(desk, task).rate == pytest.approx(10, rel=0.2)

@@ -20,11 +20,11 @@ def desk() -> CoreHarness:
     return desk
 
 
-def finish_shards(desk: CoreHarness, high: int | None = None) -> Job:
+def finish_shards(desk: CoreHarness, max_cursor: int | None = None) -> Job:
     """End all leased shards, and return the job that publishes."""
     desk.advance()
     for job in desk.find_jobs("shard"):
-        desk.end_job(job, written=10, position=10, attempt=job.attempt, high=high)
+        desk.end_job(job, written=10, position=10, attempt=job.attempt, max_cursor=max_cursor)
     desk.advance()
     return desk.only_job("publish")
 
@@ -38,14 +38,14 @@ def test_only_lost_shards_are_repeated_and_the_cursor_comes_from_the_repetition(
     (task,) = desk.submit(make_spec("many", **INCREMENTAL))
     desk.end_plan(desk.only_job("plan"), "a", "b")
     desk.advance()
-    for job, high in zip(desk.find_jobs("shard"), [5, 9], strict=True):
-        desk.end_job(job, written=10, position=10, high=high)
+    for job, max_cursor in zip(desk.find_jobs("shard"), [5, 9], strict=True):
+        desk.end_job(job, written=10, position=10, max_cursor=max_cursor)
     desk.advance()
     assert desk.only_job("publish").positions == (hash_position(10),) * 2
     report_lost_shard(desk, desk.only_job("publish"), "b")
     again = desk.only_job("shard")
-    assert (again.key.shard, again.resume, again.high) == ("b", None, None)
-    desk.end_job(finish_shards(desk, high=7))
+    assert (again.key.shard, again.resume, again.max_cursor) == ("b", None, None)
+    desk.end_job(finish_shards(desk, max_cursor=7))
     fact = desk.get_run_fact(task)
     assert fact is not None
     assert (fact.state, fact.totals.written, fact.cursor) == ("succeeded", 20, 7)

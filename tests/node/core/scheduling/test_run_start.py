@@ -36,7 +36,7 @@ def test_the_cursor_of_the_run_before_is_known(desk: CoreHarness) -> None:
     desk.send_command(task, "run", run="second")
     desk.end_plan(desk.only_job("plan"), "x")
     desk.advance()
-    desk.end_job(desk.only_job("shard"), high=50, written=1)
+    desk.end_job(desk.only_job("shard"), max_cursor=50, written=1)
     desk.advance()
     desk.end_job(desk.only_job("publish"))
     plan = desk.only_job("plan")
@@ -59,10 +59,10 @@ def fail_run(desk: CoreHarness, code: str = "io") -> None:
     desk.advance()
 
 
-def complete_run(desk: CoreHarness, high: int | None) -> None:
+def complete_run(desk: CoreHarness, max_cursor: int | None) -> None:
     desk.end_plan(desk.only_job("plan"), "x")
     desk.advance()
-    desk.end_job(desk.only_job("shard"), written=int(high is not None), high=high)
+    desk.end_job(desk.only_job("shard"), written=int(max_cursor is not None), max_cursor=max_cursor)
     desk.advance()
     desk.end_job(desk.only_job("publish"))
     desk.advance()
@@ -72,7 +72,7 @@ def test_a_retry_after_a_later_successful_run_collects_nothing_twice(desk: CoreH
     (task,) = desk.submit(make_spec("many", mode="incremental", incremental={"field": "id", "start": 0}))
     fail_run(desk)
     desk.send_command(task, "run", run="second")
-    complete_run(desk, high=50)
+    complete_run(desk, max_cursor=50)
     desk.send_command(task, "retry", run="third", origin=FIRST_RUN)
     plan = desk.only_job("plan")
     assert plan.since is not None
@@ -133,12 +133,12 @@ def test_a_first_run_that_finds_nothing_leaves_its_start_to_the_next(desk: CoreH
     sink = [{"plugin": "s"}]
     (task,) = desk.submit(make_spec("many", mode="incremental", incremental={"field": "d", "start": 7}, sink=sink))
     assert get_plan_cursor(desk) == (7, True)
-    for name, high, then in (
+    for name, max_cursor, then in (
         ("second", None, (7, True)),
         ("third", 7, (7, False)),
         ("fourth", None, (7, False)),
     ):
-        complete_run(desk, high=high)
+        complete_run(desk, max_cursor=max_cursor)
         desk.send_command(task, "run", run=name)
         assert get_plan_cursor(desk) == then
 
@@ -151,13 +151,13 @@ def test_a_retry_knows_the_highest_value_of_the_attempts_before(desk: CoreHarnes
     if plugin == "many":
         desk.end_plan(desk.only_job("plan"), "x")
         desk.advance()
-    desk.end_job(desk.only_job(kind), "failed", error="down", retryable=False, position=3, high=50, written=3)
+    desk.end_job(desk.only_job(kind), "failed", error="down", retryable=False, position=3, max_cursor=50, written=3)
     desk.advance()
     desk.send_command(task, "retry", run="second", origin=FIRST_RUN)
     desk.advance()
     job = desk.only_job(kind)
-    assert (job.resume, job.high) == (3, 50)
-    desk.end_job(job, written=9, high=50)
+    assert (job.resume, job.max_cursor) == (3, 50)
+    desk.end_job(job, written=9, max_cursor=50)
     desk.advance()
     for publish in desk.find_jobs("publish"):
         desk.end_job(publish)
@@ -189,9 +189,9 @@ def test_a_cursor_stays_text_if_the_first_ids_look_like_numbers(desk: CoreHarnes
         desk.end_plan(desk.only_job("plan"), "x")
         desk.advance()
     job = desk.only_job(kind)
-    desk.end_job(job, "progress", position=3, high="1002", written=3)
+    desk.end_job(job, "progress", position=3, max_cursor="1002", written=3)
     desk.advance()
-    desk.end_job(job, position=90, high="Z999", written=90)
+    desk.end_job(job, position=90, max_cursor="Z999", written=90)
     desk.advance()
     for publish in desk.find_jobs("publish"):
         desk.end_job(publish)
@@ -340,7 +340,7 @@ def test_a_queue_source_continues_a_run_that_was_not_published(desk: CoreHarness
     desk.advance()
     job = desk.only_job("solo")
     assert (job.sink_run, job.resume, job.records) == (FIRST_RUN, "p", 3)
-    desk.end_job(job, position="q", held=3, written=1)
+    desk.end_job(job, position="q", initial_records=3, written=1)
     desk.send_command(task, "run", run="3")
     desk.advance()
     job = desk.only_job("solo")

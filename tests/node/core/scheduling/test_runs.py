@@ -131,7 +131,7 @@ def test_attempts_that_make_progress_do_not_count(desk: CoreHarness) -> None:
 def test_a_source_that_asks_to_wait_is_asked_again_for_as_long_as_it_says(desk: CoreHarness) -> None:
     """The waits are no failed attempts, so a failure after them is retried as ever."""
     (task,) = desk.submit(make_spec(retry={"strategy": "fixed", "delay": 0.1, "attempts": 2}))
-    limit: dict[str, Any] = {"error": "429", "code": "http-429", "patience": 60.0}
+    limit: dict[str, Any] = {"error": "429", "code": "http-429", "give_up_after": 60.0}
     for _ in range(5):
         desk.end_job(desk.only_job("solo"), "failed", **limit, after=10.0)
         desk.advance(9.5, pace=0.5)
@@ -242,14 +242,14 @@ def test_a_pause_drains_and_a_resume_starts_at_the_position_of_the_sink(desk: Co
     job = desk.only_job("shard")
     desk.send_command(task, "pause")
     assert desk.stops == [(job.key, True)]
-    desk.end_job(job, "stopped", written=4, position=4, held=0)
+    desk.end_job(job, "stopped", written=4, position=4, initial_records=0)
     desk.advance(3.0)
     assert desk.jobs == {}
     desk.send_command(task, "resume")
     desk.advance()
     again = desk.only_job("shard")
     assert again.resume == 4
-    desk.end_job(again, written=6, position=10, held=4)
+    desk.end_job(again, written=6, position=10, initial_records=4)
     finish_run(desk, task)
     assert desk.get_run_fact(task).totals.written == 10  # type: ignore[union-attr]
 
@@ -280,7 +280,7 @@ def test_a_retry_starts_where_the_failed_run_stopped(desk: CoreHarness) -> None:
     again = desk.only_job("shard")
     assert (again.key.run, again.key.shard, again.resume, again.origin) == ("retry-1", "y", 2, FIRST_RUN)
     assert again.sink_run == FIRST_RUN
-    desk.end_job(again, written=8, position=10, held=2)
+    desk.end_job(again, written=8, position=10, initial_records=2)
     desk.advance()
     desk.end_job(desk.only_job("publish"))
     desk.advance()
@@ -393,7 +393,7 @@ def test_the_cursor_moves_when_a_run_succeeded_and_not_before(desk: CoreHarness)
     desk.end_plan(plan, "x", "y")
     desk.advance()
     x, y = desk.find_jobs("shard")
-    desk.end_job(x, high=50, written=1)
+    desk.end_job(x, max_cursor=50, written=1)
     desk.end_job(y, "failed", error="down", code="io")
     desk.advance()
     desk.send_command(task, "run", run="second")
@@ -402,7 +402,7 @@ def test_the_cursor_moves_when_a_run_succeeded_and_not_before(desk: CoreHarness)
     assert plan.since.value == 0
     desk.end_plan(plan, "x")
     desk.advance()
-    desk.end_job(desk.only_job("shard"), high=70, written=1)
+    desk.end_job(desk.only_job("shard"), max_cursor=70, written=1)
     desk.advance()
     desk.end_job(desk.only_job("publish"))
     desk.advance()

@@ -60,9 +60,9 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
         for desk in (pruned, whole):
             desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
             plan_streams(desk, "ab", **{f"part {number}": number})
-            end_job([desk], "a/0", written=1, high=number)
+            end_job([desk], "a/0", written=1, max_cursor=number)
             end_job([desk], "a/(publish)")
-            end_job([desk], "b/0", written=1, high=number)
+            end_job([desk], "b/0", written=1, max_cursor=number)
             end_job([desk], "b/(publish)", "failed" if number > 3 else "done", retryable=False, error="no room")
     assert pruned.started == whole.started
     assert pruned.get_reader(task).facts.summaries
@@ -84,13 +84,13 @@ def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
     advance_all(desks, 1)
     plan_streams(next(desk for desk in desks if desk.find_jobs("plan")), "abc")
     advance_all(desks, 0.5)
-    end_job(desks, "a/0", written=1, high=1)
+    end_job(desks, "a/0", written=1, max_cursor=1)
     end_job(desks, "a/(publish)")
-    end_job(desks, "b/0", written=2, high=2)
+    end_job(desks, "b/0", written=2, max_cursor=2)
     rest = fail_over(desks, find_steward(desks, task))
     advance_all(rest, 10)
     assert end_job(rest, "b/(publish)").records == 2
-    end_job(rest, "c/0", written=3, high=3)
+    end_job(rest, "c/0", written=3, max_cursor=3)
     end_job(rest, "c/(publish)")
     assert rest[0].run_state(task) == "succeeded"
     assert read_cursors(rest[0], task) == {"a": 1, "b": 2, "c": 3}
@@ -98,7 +98,7 @@ def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
 
 def test_a_cancelled_run_keeps_the_cursors_of_the_streams_that_it_has_published() -> None:
     desk, task = start_run("ab")
-    end_job([desk], "a/0", written=1, high=1)
+    end_job([desk], "a/0", written=1, max_cursor=1)
     desk.send_command(task, "cancel")
     desk.advance(2)
     assert desk.run_state(task) == "running"
@@ -110,9 +110,9 @@ def test_a_cancelled_run_keeps_the_cursors_of_the_streams_that_it_has_published(
 
 def test_shards_that_a_sink_has_lost_run_again() -> None:
     desk, task = start_run("ab")
-    end_job([desk], "a/0", written=5, high=5, position=5)
+    end_job([desk], "a/0", written=5, max_cursor=5, position=5)
     end_job([desk], "a/(publish)", "failed", lost_shards=("0",))
-    assert end_job([desk], "a/0", written=4, high=4, position=4).resume is None
+    assert end_job([desk], "a/0", written=4, max_cursor=4, position=4).resume is None
     assert end_job([desk], "a/(publish)").records == 4
     end_job([desk], "b/0", "failed", retryable=False)
     assert (desk.run_state(task), read_cursors(desk, task)) == ("partial", {"a": 4, "b": None})

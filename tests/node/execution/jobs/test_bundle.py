@@ -85,7 +85,7 @@ class BundleHarness:
         self.together = ""
         self.logs: list[dict[str, Any]] = []
         self.plugins = registry()
-        self.plugins.add("collector", "count", LoggingSource)
+        self.plugins.add("source", "count", LoggingSource)
         self.plugins.add("sink", "memory", TaskSink)
         self.runner = Runner(
             registry=self.plugins,
@@ -223,7 +223,7 @@ async def test_a_source_that_is_known_to_wait_is_never_read_twice(tmp_path: Path
 
 async def test_a_source_that_wants_acknowledgements_gets_a_pipeline(tmp_path: Path) -> None:
     trial = BundleHarness(tmp_path)
-    trial.plugins.add("collector", "count", CountSource)
+    trial.plugins.add("source", "count", CountSource)
     await trial.start()
     await trial.wait_for_results()
     assert trial.together == ""

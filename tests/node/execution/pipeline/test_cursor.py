@@ -15,7 +15,7 @@ async def test_the_cursor_comes_from_committed_batches_only(bench: JobHarness, s
     bench.cadence = Cadence(commit_bytes=60)
     source = {"total": 20, "size": 3, "fail_at": 9, "error": "bug"}
     report = await bench.run(job(source, sink, mode="incremental", since=Since("n")))
-    assert (report.position, report.high) == (6, 6)
+    assert (report.position, report.max_cursor) == (6, 6)
 
 
 @pytest.mark.parametrize("commits", [2, 4])
@@ -35,7 +35,7 @@ async def test_a_continued_shard_knows_the_highest_value_of_unreported_commits(
     assert (await bench.run(shard_job)).state == "failed"
     assert stored.commits[-1][1] == 3 * commits
     report = await bench.run(shard_job)
-    assert (report.state, report.high) == ("done", 12)
+    assert (report.state, report.max_cursor) == ("done", 12)
     stored.before = lambda _step, _value: None
     report = await bench.run(shard_job)
-    assert (report.state, report.high) == ("done", 12)
+    assert (report.state, report.max_cursor) == ("done", 12)

@@ -96,7 +96,7 @@ class CsvCopyHarness:
 
     async def run(self, job: Job) -> JobReport:
         registry = Registry()
-        registry.add("collector", "csv", CsvSource)
+        registry.add("source", "csv", CsvSource)
         registry.add("sink", "jsonl", CrashingSink)
         loop = asyncio.get_running_loop()
         host = PluginHost(
@@ -166,7 +166,7 @@ async def test_racing_executors_change_nothing(place: CsvCopyHarness, seed: int)
     rng.shuffle(jobs)
     reports = await asyncio.gather(*(place.run(job) for job in jobs))
     assert {report.state for report in reports} == {"done"}, reports
-    totals = {report.key.shard: (report.held or 0) + report.counts.written for report in reports}
+    totals = {report.key.shard: (report.initial_records or 0) + report.counts.written for report in reports}
     assert sum(totals.values()) == ROW_COUNT
     await place.publish(plans)
     assert place.count_published_rows() == place.count_source_rows()

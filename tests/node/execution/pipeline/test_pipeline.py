@@ -24,7 +24,7 @@ async def test_a_shard_arrives_whole_and_is_acknowledged_last(bench: JobHarness,
     sink, stored = store()
     stored.before = lambda step, value: stored.events.append(f"{step} {CountSource.acknowledged}")
     report = await bench.run(job({"total": 10, "size": 4}, sink))
-    assert (report.state, report.position, report.held) == ("done", 10, 0)
+    assert (report.state, report.position, report.initial_records) == ("done", 10, 0)
     assert (report.counts.read, report.counts.written, report.counts.bytes) == (10, 10, 100)
     assert stored.all_records() == list(range(1, 11))
     assert stored.commits == [(None, 10)]
@@ -61,7 +61,7 @@ async def test_a_shard_continues_at_the_position_of_the_sink_not_of_the_ledger(
     stored.positions[key], stored.records[key] = 6, [1, 2, 3, 4, 5, 6]
     report = await bench.run(job({"total": 10}, sink, resume=2))
     assert stored.all_records() == list(range(1, 11))
-    assert (report.held, report.counts.written) == (6, 4)
+    assert (report.initial_records, report.counts.written) == (6, 4)
 
 
 async def test_commits_are_triggered_by_size_and_by_time(bench: JobHarness, store: StoreFactory) -> None:
@@ -351,7 +351,9 @@ async def test_two_executors_of_one_shard_write_every_record_once(bench: JobHarn
         ends = [report for report in bench.reports if report.state != "progress"]
         assert {report.state for report in ends} == {"done"}
         assert Counter(first.all_records()) == Counter(second.all_records()) == Counter(range(1, 61))
-        assert {report.held + report.counts.written for report in ends if report.held is not None} == {60}
+        assert {
+            report.initial_records + report.counts.written for report in ends if report.initial_records is not None
+        } == {60}
         bench.reports.clear()
 
 

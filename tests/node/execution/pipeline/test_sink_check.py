@@ -27,12 +27,11 @@ def get_conflict_code(
     past: TaskPast = PAST,
     kind: str = "plan",
     mode: str = "incremental",
-    lists_old_runs: bool = True,
     **facts: Any,
 ) -> str:
     """Return the code of the conflict for the run "r3" and a sink whose last run is `run`."""
     new_job = job(spec={"name": "orders"}, key=JobKey("task", "r3", kind), mode=mode)
-    history = SinkHistory(run=run, lists_old_runs=lists_old_runs)
+    history = SinkHistory(run=run)
     conflict = find_sink_conflict(
         new_job, decode_job_spec(new_job.spec), past, SinkFacts(history=history, identity=identity, **facts)
     )
@@ -61,20 +60,16 @@ def test_a_full_run_needs_no_earlier_run() -> None:
     assert get_conflict_code("r2", replace(OWN_IDENTITY, generation=1), mode="full") == "sink-ahead"
 
 
-def test_a_sink_of_the_first_version_is_adopted_if_the_mesh_knows_its_run() -> None:
-    old = replace(PAST, checked=False)
-    assert get_conflict_code("r2", None, past=old) == ""
-    assert get_conflict_code("r1", None, past=old) == "sink-behind"
-    assert get_conflict_code("r3", None, past=old) == "sink-foreign"
-    assert get_conflict_code("r3", None, past=old, kind="publish") == ""
+def test_a_sink_without_an_identity_is_adopted_if_the_mesh_knows_its_run() -> None:
+    assert get_conflict_code("r2", None) == ""
+    assert get_conflict_code("r1", None) == "sink-behind"
+    assert get_conflict_code("r3", None) == "sink-foreign"
+    assert get_conflict_code("r3", None, kind="publish") == ""
     assert get_conflict_code("", None, past=TaskPast((1000,), ""), has_leftovers=True) == "sink-foreign"
 
 
-def test_a_sink_that_listed_no_runs_in_the_first_version_has_not_lost_them() -> None:
-    assert get_conflict_code("", None, past=replace(PAST, checked=False), lists_old_runs=False) == ""
-    assert get_conflict_code("r1", past=replace(PAST, checked=False), lists_old_runs=False) == ""
-    assert get_conflict_code("", None, past=replace(PAST, checked=False)) == "sink-behind"
-    assert get_conflict_code("", None, lists_old_runs=False) == "sink-behind"
+def test_a_sink_without_runs_has_lost_them() -> None:
+    assert get_conflict_code("", None) == "sink-behind"
 
 
 @pytest.fixture(autouse=True)

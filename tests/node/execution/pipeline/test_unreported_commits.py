@@ -26,11 +26,11 @@ async def test_the_highest_value_and_dead_letters_of_unreported_commits_are_repo
     store_unreported_commit(stored, committed, 5)
     source = {"total": 9, "size": 3, "bad": [5]}
     report = await bench.run(job(source, sink, resume=heard, since=Since("n", 0, False)))
-    assert (report.state, report.position, report.high) == ("done", 9, 9)
+    assert (report.state, report.position, report.max_cursor) == ("done", 9, 9)
     assert [letter.record for letter in report.letters] == ["bad 5 "]
     assert stored.records[SHARD_KEY] == [1, 2, 3, 4, 6, 7, 8, 9]
     assert CountSource.opened[0] == heard
-    assert (report.held or 0) + report.counts.written == 8
+    assert (report.initial_records or 0) + report.counts.written == 8
 
 
 @pytest.mark.parametrize("heard", [None, 3])
@@ -88,7 +88,7 @@ async def test_the_highest_value_comes_from_committed_records_not_from_the_sourc
     store_unreported_commit(stored, committed)
     stored.highs[SHARD_KEY] = kept
     report = await bench.run(job({"total": 9, "size": 3}, sink, since=Since("n", 0, False)))
-    assert (report.state, report.position, report.high) == ("done", 9, high)
+    assert (report.state, report.position, report.max_cursor) == ("done", 9, high)
     assert stored.all_records() == list(range(1, 10))
 
 
@@ -112,7 +112,7 @@ async def test_an_incremental_run_without_a_cursor_value_is_not_published(
 ) -> None:
     """The next run would collect it all again. `known`: the highest value of what an attempt before has committed."""
     sink, stored = store()
-    report = await bench.run(job({"total": 5}, sink, kind="solo", since=Since(field), high=known))
+    report = await bench.run(job({"total": 5}, sink, kind="solo", since=Since(field), max_cursor=known))
     assert (report.state, len(stored.published)) == (state, int(state == "done"))
     assert report.retryable == (state == "done")
     assert ("'m'" in report.error) == (state == "failed")

@@ -58,7 +58,7 @@ class InlineSink(BlockingFileSink):
 def registry() -> Registry:
     loop.TURN_SECONDS = 1e9  # a busy machine must not decide what is prompt
     plugins = Registry()
-    plugins.add("collector", "count", UnacknowledgedSource)
+    plugins.add("source", "count", UnacknowledgedSource)
     plugins.add("sink", "file", BlockingFileSink)
     plugins.add("sink", "inline", InlineSink)
     return plugins

@@ -332,7 +332,7 @@ async def test_two_workers_racing_on_one_shard_write_every_record_once(desk: Des
     ends = [await desk.wait_for_end(job_.key) for job_ in jobs]
     assert [report.state for report in ends] == ["done", "done"]
     assert Counter(desk.read_written()) == Counter(range(1, 3001))
-    assert {(report.held or 0) + report.counts.written for report in ends} == {3000}
+    assert {(report.initial_records or 0) + report.counts.written for report in ends} == {3000}
     assert len(desk.runner.list_worker_pids()) == 2
 
 

@@ -47,7 +47,7 @@ class AlertingSource(BenchSource):
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry = Registry.from_entry_points()
-    registry.add("collector", "grumbler", AlertingSource)
+    registry.add("source", "grumbler", AlertingSource)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Registry, "from_entry_points", lambda: registry)
         new_node = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, WarningService))

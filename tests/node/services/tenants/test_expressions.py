@@ -26,7 +26,7 @@ def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
     registry = Registry.from_entry_points()
     inline = {
         name
-        for kind in ("collector", "sink", "transform")
+        for kind in ("source", "sink", "transform")
         for name in registry.list_names(kind)
         if getattr(registry.find_plugin(kind, name), "inline", False)
     }

@@ -96,7 +96,7 @@ async def test_parts_are_counted_measured_and_hashed(tmp_path: Path) -> None:
 async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
     desk = CoreHarness()
     desk.set_members()
-    able = msgspec.structs.replace(make_node_facts("a"), plugins={"collector:solo": "1", "sink:jsonl": "1"})
+    able = msgspec.structs.replace(make_node_facts("a"), plugins={"source:solo": "1", "sink:jsonl": "1"})
     desk.core.handle_message(desk.name, able, desk.now, desk.wall)
     (task,) = desk.submit(make_spec(sink=[{"plugin": "jsonl", "path": "out"}]))
     desk.end_job(desk.only_job("solo", task), written=7)

@@ -96,7 +96,7 @@ def session(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]
 async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
     """Its table has the row 0 of the task "first"."""
     registry = Registry()
-    registry.add("collector", "pages", PagesSource)
+    registry.add("source", "pages", PagesSource)
     registry.add("sink", "sql", SqlSink)
     host = PluginHost(
         registry=registry,
@@ -115,7 +115,7 @@ async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Wo
 
 def count_stored(report: JobReport) -> int:
     assert report.state == "done", report.error
-    return (report.held or 0) + report.counts.written
+    return (report.initial_records or 0) + report.counts.written
 
 
 async def test_a_refused_row_concerns_only_its_task(worker: Worker) -> None:
@@ -202,7 +202,7 @@ async def test_a_larger_run_continues_without_reading_again(worker: Worker, monk
 
 
 async def test_a_run_with_too_few_records_is_not_published(worker: Worker) -> None:
-    assert (await worker.run("t", [{"id": 1}], least=2)).code == "nothing-usable"
+    assert (await worker.run("t", [{"id": 1}], min_records=2)).code == "nothing-usable"
     assert worker.list_receipts() == []
     assert worker.select("SELECT task FROM _collect_targets WHERE published IS NOT NULL") == [("first",)]
 

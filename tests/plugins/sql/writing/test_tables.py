@@ -51,8 +51,8 @@ class Warehouse(JobHarness):
 
     def make_host(self) -> PluginHost:
         plugins = registry()
-        plugins.add("collector", "given", GivenSource)
-        plugins.add("collector", "sql", SqlSource)
+        plugins.add("source", "given", GivenSource)
+        plugins.add("source", "sql", SqlSource)
         plugins.add("sink", "sql", SqlSink)
         return dataclasses.replace(super().make_host(), registry=plugins)
 
