@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.bench.rates import COLLECT, run_nodes
+from tests.bench.rates import run_nodes
 
 SETTLE_SECONDS = 8.0
 """Seconds after a round until the nodes are measured: longer than a quiet slot waits for its compaction."""
@@ -51,7 +51,7 @@ def run_soak(count: int, total: int, step: int) -> list[Measurement]:
         reach = [part for url in urls for part in ("--url", url)]
         points.append(measure_nodes(0, processes, folder))
         for done in range(step, total + 1, step):
-            command = [str(COLLECT), "cluster", "bench", "tasks", "--tasks", str(step), "--seed", str(done)]
+            command = [sys.executable, "-m", "tests.bench.load", "tasks", "--tasks", str(step), "--seed", str(done)]
             command += ["--durability", str(min(2, count)), *reach]
             ran = subprocess.run(command, capture_output=True, text=True, check=False)
             if ran.returncode:

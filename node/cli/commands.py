@@ -24,7 +24,7 @@ OVERVIEW = {
         "alert": "List, acknowledge and silence alerts.",
     },
     "Operate a mesh": {
-        "cluster": "Show the nodes; drain a node, verify stored data, benchmark.",
+        "cluster": "Show the nodes; drain a node, and verify stored data.",
         "sites": "Add, list and revoke sites: nodes that only dial out.",
         "doctor": "Check the ports, clocks, disks and versions of all nodes.",
         "config": "Show and change the settings of the whole mesh.",
@@ -99,8 +99,6 @@ COMMANDS = {
     "cluster verify": "cluster.verify:verify_data",
     "cluster retention": "cluster.retention:apply_retention",
     "cluster compare": "tasks.move:compare_meshes",
-    "cluster bench tasks": "cluster.bench:measure_tasks",
-    "cluster bench records": "cluster.bench:measure_records",
     "sites": "tasks.sites:list_sites",
     "sites add": "tasks.sites:add_site",
     "sites list": "tasks.sites:list_sites",
@@ -158,7 +156,7 @@ EFFECTS = {
         "task cancel", "task export", "task move", "state set", "secrets set", "secrets delete", "plugins new",
         "connectors install", "connectors remove", "alert ack", "alert silence", "alert unsilence", "alert normal",
         "alert send", "alert resolve", "alert test", "cluster drain", "cluster verify", "cluster retention",
-        "cluster bench tasks", "cluster bench records", "config set", "config unset", "config rollback",
+        "config set", "config unset", "config rollback",
         "resources allocate", "resources release", "backup key", "backup drill", "backup restore", "access login",
         "access logout", "access create", "access revoke", "token join", "token withdraw", "token rotate",
         "token revoke-node", "token readmit-node", "tenant create", "tenant set", "completion",
@@ -173,7 +171,5 @@ EFFECTS = {
 `cluster retention` and `config set` count as changes: a retention rule is itself the order to delete old data.
 """
 
-SUMMARIES = {name: text for section in OVERVIEW.values() for name, text in section.items()} | {
-    "cluster bench": "Measure the speed of a mesh."
-}
+SUMMARIES = {name: text for section in OVERVIEW.values() for name, text in section.items()}
 """The help of commands that only have subcommands, and so no docstring."""

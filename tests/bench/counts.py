@@ -22,13 +22,13 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import Range
 from node.app import NodeApp
-from node.cli.cluster.bench import build_task_line
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution.host import loop
 from node.runtime.driver import CoreDriver
 from sharding.slots import SLOTS, digest_to_slot, hash_submit_group
 from state import snapshot
 from state.storage.log import Log
+from tests.bench.load import build_task_line
 from tests.bench.plugins.worker import InProcessWorker
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.running import get_join_token, make_local_config, wait_until_ready

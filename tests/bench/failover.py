@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from collect_node import AsyncClient
 from collect_node.schema.tasks import BulkSubmitResult, Shard
-from node.cli.cluster.bench import build_task_line
+from tests.bench.load import build_task_line
 from tests.bench.rates import format_table
 from tests.scenarios.load import write_flights
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_shards, submit_task, wait_until

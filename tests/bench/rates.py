@@ -22,9 +22,9 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from examples.nodes import FACTS, join_token
-from node.cli.cluster.bench import build_task_line, count_ended_tasks
 from node.runtime.health import GIVES_UP_SLOTS_MESSAGE
 from sharding.slots import SLOTS
+from tests.bench.load import build_task_line, count_ended_tasks
 
 COLLECT = Path(sys.executable).with_name("collect")
 START_TIMEOUT = 120.0
@@ -107,10 +107,11 @@ async def _wait_until_ready(url: str, count: int) -> None:
 
 
 def _run_bench_command(urls: Sequence[str], *arguments: str, work: Path) -> dict[str, str]:
-    """Run `collect cluster bench`, and return its figures by name. A failing benchmark ends the measurement."""
+    """Run `tests.bench.load`, and return its figures by name. A failing benchmark ends the measurement."""
     reach = [part for url in urls for part in ("--url", url)]
-    command = [str(COLLECT), "cluster", "bench", *arguments, *reach]
-    done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-m", "tests.bench.load", *arguments, *reach]
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    done = subprocess.run(command, cwd=work, env=environment, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"{' '.join(command)}\n{done.stdout}{done.stderr}")
     return {match["name"].strip(): match["value"] for match in LINE.finditer(done.stdout)}

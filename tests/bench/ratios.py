@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.cli.cluster.bench import build_task_line, write_rows
+from tests.bench.load import build_task_line, write_rows
 from tests.bench.plugins.worker import InProcessWorker
 from tests.bench.rates import read_cpu_seconds, run_nodes, run_tasks
 

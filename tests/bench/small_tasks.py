@@ -25,8 +25,8 @@ import psutil
 import uvloop
 
 from collect_node.client.client import AsyncClient
-from node.cli.cluster.bench import count_ended_tasks
 from tests.bench import rates
+from tests.bench.load import count_ended_tasks
 from tests.scenarios.mesh import Mesh
 from tests.servers import run_postgresql
 

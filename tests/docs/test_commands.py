@@ -84,7 +84,6 @@ LOCAL_REPLACEMENTS = {
     "collect access login": "collect access login --port 0",
     "connectors install ": "connectors install --python ./python ",
     "connectors remove ": "connectors remove --local ",
-    r"(bench \w+ --\w+) \d+": r"\1 20",
     "^curl": "curl --fail",
 }
 """Patterns in the commands, and what replaces them on this host."""

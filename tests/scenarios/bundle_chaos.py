@@ -14,7 +14,7 @@ import msgspec
 import psutil
 import pytest
 
-from node.cli.cluster.bench import count_ended_tasks
+from tests.bench.load import count_ended_tasks
 from tests.scenarios.bundle_plugins import install
 from tests.scenarios.load import check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, wait_until

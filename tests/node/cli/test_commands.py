@@ -21,6 +21,7 @@ from node.cli.app import build_app, run_command
 from node.cli.cluster.drain import compute_drain_progress, format_remaining_work
 from node.cli.commands import COMMANDS
 from node.cli.tasks.watch import TaskLines
+from tests.bench.load import run_benchmark
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.transport.kit import wait_until
 
@@ -271,7 +272,6 @@ def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatc
         ("show",),
         ("list", "-o", "xml"),
         ("task", "export", "waiting"),
-        ("cluster", "bench", "tasks", "--tasks", "0"),
         ("task", "cancel", "--state", "running"),
         ("list", "--state", "runing"),
         ("task", "retry", "waiting", "--attempts", "0"),
@@ -563,7 +563,8 @@ def test_export_is_atomic_and_overwrites_only_with_force(mesh: RunningNode, caps
 
 
 def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
-    out, _ = run_cli(capsys, "cluster", "bench", "tasks", "--tasks", "40", "--batch", "10", "--connections", "2")
+    assert run_benchmark(["tasks", "--tasks", "40", "--batch", "10", "--connections", "2"]) == 0
+    out = capsys.readouterr().out
     assert "40 of 40 accepted" in out
     assert "40 ids looked up, 0 not found" in out
     listed = [json.loads(line) for line in run_cli(capsys, "list", "--limit", "0", "-o", "jsonl")[0].splitlines()]
@@ -572,7 +573,8 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
 
 
 def test_bench_records_cleans_up(mesh: RunningNode, capsys: Capture) -> None:
-    out, _ = run_cli(capsys, "cluster", "bench", "records", "--rows", "10", "--folder", str(mesh.root))
+    assert run_benchmark(["records", "--rows", "10", "--folder", str(mesh.root)]) == 0
+    out = capsys.readouterr().out
     assert re.search(r"^rate +[0-9,]+ records/s \(", out, re.MULTILINE)
     assert list(mesh.root.glob("collect-bench-*")) == []
     run_cli(capsys, "cluster", "verify")

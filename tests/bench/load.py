@@ -1,7 +1,8 @@
-"""`collect cluster bench`: measures many small tasks or one large one, and the latency of requests meanwhile."""
+"""`python -m tests.bench.load`: measures many small tasks or one large one, and the latency of requests."""
 
 import asyncio
 import random
+import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -11,6 +12,7 @@ from time import perf_counter
 from typing import Any
 
 import msgspec
+from cyclopts import App
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import format_count
@@ -52,7 +54,7 @@ def measure_tasks(
     Each task reads one record from the source `bench` into the sink `discard` and has about 200 bytes of
     options. For example:
 
-        collect cluster bench tasks --tasks 100000
+        python -m tests.bench.load tasks --tasks 100000
 
     Args:
         tasks: Number of tasks.
@@ -166,7 +168,7 @@ def measure_records(
 
     The file has 19 columns and about 92 bytes per row. For example:
 
-        collect cluster bench records --rows 1000000
+        python -m tests.bench.load records --rows 1000000
 
     Args:
         rows: Rows of the file.
@@ -273,3 +275,19 @@ def _format_percentiles(times: Sequence[float]) -> str:
     ordered = sorted(times)
     p50, p99 = (ordered[min(len(ordered) - 1, int(len(ordered) * share))] * 1000 for share in (0.5, 0.99))
     return f"p50 {p50:.1f} ms, p99 {p99:.1f} ms, max {ordered[-1] * 1000:.1f} ms ({format_count(len(ordered), 'call')})"
+
+
+def run_benchmark(argv: Sequence[str]) -> int:
+    """Run `tasks` or `records` against a running mesh, and return the exit code."""
+    app = App(name="python -m tests.bench.load")
+    app.command(measure_tasks, name="tasks")
+    app.command(measure_records, name="records")
+    try:
+        return int(app(argv, result_action="return_value") or OK)
+    except CommandError as failure:
+        print(failure, file=sys.stderr)
+        return failure.code
+
+
+if __name__ == "__main__":
+    sys.exit(run_benchmark(sys.argv[1:]))
