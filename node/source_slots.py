@@ -5,7 +5,6 @@ import uuid
 
 import msgspec
 
-from collect_node.plugin import Source
 from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import Seconds, TaskSpec
 from collect_node.schema.tasks import Task
@@ -34,7 +33,7 @@ _DATABASE_KEYS = ("plugin", "url", "connection", "connection_url")
 
 
 class ReleaseSource(Call[str], name="release-source"):
-    """Any node -> a node that could run the source: call `Source.release` in a worker. Answer: the error, or ""."""
+    """Any node -> a node that could run the source: call `FollowsLog.release` in a worker. Answer: the error, or ""."""
 
     task: str
     tenant: str
@@ -44,7 +43,7 @@ class ReleaseSource(Call[str], name="release-source"):
 
 
 class MeasureSlot(Call[SlotSize | None], name="measure-slot"):
-    """A steward -> a node that could run the source: call `Source.measure_slot` in a worker. Answer: its result."""
+    """A steward -> a node that could run the source: call `FollowsLog.measure_slot` in a worker. Answer: its result."""
 
     task: str
     tenant: str
@@ -66,9 +65,8 @@ class SourceReleases:
             or "sites" in before.spec
         ):
             return []
-        source = self._host.registry.find_source(table["plugin"]) or Source
         owner = format_owner(before.id, round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000))
-        if not (statements := source.format_release(table, owner, slot)):
+        if not (statements := self._host.registry.format_release(table, owner, slot)):
             return []
         risk = "keeps the log of the source, which can fill its disk"
         if action == "pause":

@@ -10,7 +10,17 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import AppendSink, Batch, Checkpoint, CollectContext, PluginOptions, SinkContext, Source
+from collect_node.plugin import (
+    AppendSink,
+    Batch,
+    Checkpoint,
+    CollectContext,
+    Erasable,
+    Erasure,
+    PluginOptions,
+    SinkContext,
+    Source,
+)
 from collect_node.plugin.options import about
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -67,7 +77,7 @@ class DiscardOptions(PluginOptions, kw_only=True):
     """This sink has no options."""
 
 
-class DiscardSink(AppendSink[DiscardOptions]):
+class DiscardSink(AppendSink[DiscardOptions], Erasable):
     """Accepts all records and stores nothing. It stores no position either, so a crash restarts the shard."""
 
     modes = frozenset({"append", "replace", "upsert"})
@@ -79,3 +89,6 @@ class DiscardSink(AppendSink[DiscardOptions]):
 
     async def write(self, batch: Batch) -> None:
         """Drop the batch."""
+
+    async def erase_records(self, erasure: Erasure) -> int:  # noqa: ARG002 -- the contract's
+        return 0

@@ -17,11 +17,11 @@ from typing import Any, Protocol, cast
 import msgspec
 
 from collect_node.launcher import INTERNAL_PACKAGES
-from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
+from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
 from plugins.option_decoding import build_schema, find_nearest_name
-from plugins.upstream import BUFFER_PREFIX, build_buffer_class
+from plugins.site_buffer import BUFFER_SINK, SiteBufferSink
 
 OWN_PACKAGE = "collect-node"
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
@@ -71,6 +71,8 @@ class PluginRegistry(Protocol):
     def get_source(self, name: str) -> type[Source]: ...
     def get_sink(self, name: str) -> type[Sink]: ...
     def get_transform(self, name: str) -> type[Transform]: ...
+    def get_sink_traits(self, table: Mapping[str, Any]) -> SinkTraits: ...
+    def locate_output(self, table: Mapping[str, Any]) -> OutputFiles | None: ...
 
 
 class Registry:
@@ -117,7 +119,7 @@ class Registry:
     def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
         """Return the plugin class, or None if there is no working plugin of this name."""
         if (entry := self._entries.get((kind, name))) is None:
-            return build_buffer_class(name) if kind == "sink" and name.startswith(BUFFER_PREFIX) else None
+            return SiteBufferSink if (kind, name) == ("sink", BUFFER_SINK) else None
         return entry.loaded or _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:
@@ -126,14 +128,42 @@ class Registry:
 
     def locate_output(self, table: Mapping[str, Any]) -> OutputFiles | None:
         """Return the files that the sink with this table of a task writes; None if it writes none, or is unknown."""
-        plugin, path = cast("type[Sink] | None", self.find_plugin("sink", table["plugin"])), table.get("path")
-        return plugin.locate_output(path) if plugin is not None and isinstance(path, str) else None
+        plugin = self.find_plugin("sink", table["plugin"])
+        path = table.get("path")
+        if plugin is not None and issubclass(plugin, WritesFiles) and isinstance(path, str):
+            return plugin.locate_output(path)
+        return None
+
+    def format_release(self, table: Mapping[str, Any], owner: str = "", slot: str = "") -> str:
+        """Return the statements that drop the replication slot of the source with this table; "" if it has none."""
+        plugin = self.find_source(table["plugin"])
+        if plugin is not None and issubclass(plugin, FollowsLog):
+            return plugin.format_release(table, owner, slot)
+        return ""
+
+    def get_sink_traits(self, table: Mapping[str, Any]) -> SinkTraits:
+        """Return what the sink with this table of a task can do. Raises UnknownPlugin."""
+        if table["plugin"] == BUFFER_SINK:
+            return msgspec.convert(table.get("traits", {}), SinkTraits)
+        return SinkTraits.from_class(self.get_sink(table["plugin"]))
+
+    def find_sink_traits(self, table: Mapping[str, Any]) -> SinkTraits | None:
+        """Return the traits, or None if there is no working sink of the name that the table gives."""
+        return self.get_sink_traits(table) if self.find_plugin("sink", str(table.get("plugin"))) else None
 
     def get_source(self, name: str) -> type[Source]:
         return self.get("source", name)
 
     def get_sink(self, name: str) -> type[Sink]:
         return self.get("sink", name)
+
+    def get_file_sink(self, name: str) -> type[WritesFiles]:
+        """Return the class of a sink that `locate_output` has found. Raises Permanent if it writes no files here."""
+        plugin = self.get_sink(name)
+        if not issubclass(plugin, WritesFiles):
+            remedy = "install the same version of the plugin on all nodes"
+            raise Permanent(f"the sink {name!r} writes no files on this node; {remedy}", code="plugin")
+        return plugin
 
     def get_transform(self, name: str) -> type[Transform]:
         return self.get("transform", name)

@@ -1,21 +1,34 @@
 """Everything that a plugin needs. Subclass `Source`, `Sink` or `Transform`; docs/writing-plugins.md is the guide.
 
-    base        the base classes, and the rules for positions and commits
-    data        records, batches, plans and checkpoints
-    types       the type system; `values` converts values, and `arrow` columns
-    evolution   fits batches to the columns of a destination
-    changes     the batches and positions of change data capture
-    copies      reading a destination back and repairing it, for `collect diff`
-    context     what the node provides to a plugin
-    errors      what a plugin raises
-    options     declaring and checking options
+    base          the base classes, and the rules for positions and commits
+    capabilities  the optional base classes, such as `Erasable`; `traits` describes a sink by them
+    data          records, batches, plans and checkpoints
+    types         the type system; `values` converts values, and `arrow` columns
+    evolution     fits batches to the columns of a destination
+    changes       the batches and positions of change data capture
+    copies        reading a destination back and repairing it, for `collect diff`
+    context       what the node provides to a plugin
+    errors        what a plugin raises
+    options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
-    testing     the contract suite, for the tests of your plugin
+    testing       the contract suite, for the tests of your plugin
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
+from collect_node.plugin.capabilities import (
+    Comparable,
+    Erasable,
+    Flushable,
+    FollowsLog,
+    ReadsByKey,
+    ReadsRows,
+    Repairable,
+    RoutesChanges,
+    Verifiable,
+    WritesFiles,
+)
 from collect_node.plugin.context import PluginContext
 from collect_node.plugin.data import (
     Batch,
@@ -34,6 +47,7 @@ from collect_node.plugin.data import (
     RunSummary,
     ShardPlan,
     Since,
+    SinkContent,
     SinkContext,
     SinkHistory,
     Stream,
@@ -41,14 +55,17 @@ from collect_node.plugin.data import (
 from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
+from collect_node.plugin.traits import SinkTraits
 from collect_node.plugin.types import Field, Schema, Type, build_schema, parse_type
 
 __all__ = [  # noqa: RUF022 -- by subject
     "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform",
+    "Verifiable", "Comparable", "Repairable", "Erasable", "RoutesChanges", "Flushable", "WritesFiles",
+    "FollowsLog", "ReadsRows", "ReadsByKey", "SinkTraits",
     "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect",
     "Record", "Batch", "Position", "Rejected", "Dropped",
     "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
     "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",
-    "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "Erasure",
+    "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "SinkContent", "Erasure",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
 ]  # fmt: skip

@@ -20,16 +20,18 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
 from msgspec.structs import replace
 
-from collect_node.plugin.changes import ChangeContext, ChangePreview, SlotSize
-from collect_node.plugin.context import PluginContext, Roots
+from collect_node.plugin.capabilities import (
+    SINK_CAPABILITIES,
+    SOURCE_CAPABILITIES,
+    Capability,
+    FollowsLog,
+    RoutesChanges,
+    list_methods,
+)
+from collect_node.plugin.context import PluginContext
 from collect_node.plugin.copies import (
     BATCH_BYTES,
     BATCH_RECORDS,
-    CopyContext,
-    Repair,
-    RowSelection,
-    StoredCopy,
-    digest_rows,
 )
 from collect_node.plugin.data import (
     Batch,
@@ -37,19 +39,12 @@ from collect_node.plugin.data import (
     CollectContext,
     CollectRequest,
     Effect,
-    Erasure,
-    ExportPiece,
-    FirstRun,
-    FolderReport,
-    OutputFiles,
     Position,
     Record,
     RunSummary,
     SelectorMatches,
     ShardPlan,
-    SinkContent,
     SinkContext,
-    SinkHistory,
     Stream,
     TransformNames,
     list_batch_fields,
@@ -132,6 +127,8 @@ class Plugin(ABC, Generic[OptionsT]):
 class Source(Plugin[OptionsT]):
     """Reads records. Only `collect` is required. One instance plans one run or collects one shard.
 
+    For change data capture, or a faster `collect diff`, also inherit a class of the module `capabilities`.
+
     Attributes:
         effect: How often a record is delivered if nodes die. Always AT_LEAST_ONCE if the source is not `replayable`.
         sharded: False: a run is always one shard with key "0", no start and no end, and may start without a call of
@@ -144,7 +141,7 @@ class Source(Plugin[OptionsT]):
         resumes_last_run: Each run continues at the position where the last one ended; see `Since`. The task uses mode
             "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
             they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
-        captures_changes: It follows the log of a database, and its batches are those of the module `changes`.
+        captures_changes: Whether it inherits `FollowsLog`. Do not set it yourself.
         reads_tables: It reads a database, which reports a failure as an error. So a result without rows is really
             empty, and may replace earlier rows. For other sources that needs `expect.records = 0`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
@@ -204,6 +201,8 @@ class Source(Plugin[OptionsT]):
             cls
         ):  # otherwise its shards would be ignored
             cls.sharded = True
+        if issubclass(cls, FollowsLog):
+            cls.captures_changes = True
         if not cls.replayable:
             cls.effect = Effect.AT_LEAST_ONCE
 
@@ -247,33 +246,6 @@ class Source(Plugin[OptionsT]):
         """For `collect try`: tell what each selector of the options has found since `collect` was last called."""
         return []
 
-    async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
-        """For a source that `captures_changes`: check the server and the tables, but create nothing there."""
-        raise Permanent("cannot be tried without following its log", code="plugin")
-
-    def preview_table(self, table: str, context: CollectContext) -> AsyncIterator[Batch]:
-        """For a source that `captures_changes`: yield the first rows of a table as a load would, without the log."""
-        raise NotImplementedError
-
-    def read_rows(self, stream: str, selection: RowSelection, context: CollectContext) -> AsyncGenerator[Batch, None]:
-        """Yield at least the selected rows of a stream as they are now, by its primary key, for `collect diff`.
-
-        It must change nothing. Yield one batch even if there is no row; positions are ignored. Without this method, a
-        comparison calls `plan` and `collect`, and reads the whole stream again to check a difference.
-        """
-        raise NotImplementedError
-
-    async def split_rows(self, stream: str, count: int) -> list[int]:
-        """Return ascending integers of the key's first field that cut a stream into about `count` parts.
-
-        Override it only if `read_rows` reads no more than its selection.
-        """
-        return []
-
-    async def count_rows(self, stream: str) -> int | None:
-        """Count the rows of a stream without reading them, for `collect diff --quick`. None: they must be read."""
-        return None
-
     async def list_streams(self) -> list[str]:
         """Name the streams that the options select. Default: all that `discover` finds."""
         return [stream.name for stream in await self.discover()]
@@ -298,30 +270,6 @@ class Source(Plugin[OptionsT]):
 
     async def acknowledge(self, position: Position) -> None:
         """Let the source forget the records up to this position: all sinks have committed them."""
-
-    async def release(self, owner: str, slot: str) -> None:
-        """Drop what the source keeps on its server for a task, because the task was cancelled or deleted.
-
-        `owner`: that of `ChangeContext`. `slot`: the "slot" in the last `ChangePosition.origin`, or "". It is only
-        called if `format_release` returns a text, and may be called again.
-        """
-
-    async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
-        """Ask how much log the server keeps for a task; None if it keeps none.
-
-        It is called like `release`, every few seconds, also while the task does not run. So it may also remove what has
-        begun to harm the server.
-        """
-        return None
-
-    async def measure_retention(self) -> float | None:
-        """Ask for how many seconds the server keeps its log of changes, whoever reads it; None if that is unknown."""
-        return None
-
-    @staticmethod
-    def format_release(table: Mapping[str, Any], owner: str, slot: str) -> str:
-        """Return the statements with which a user can do what `release` does. `table`: the task's `[source]`."""
-        return ""
 
     @property
     def needs_commit(self) -> bool:
@@ -407,46 +355,30 @@ class Sink(Plugin[OptionsT]):
     """Stores the records of a shard together with its position. `open`, `write` and `commit` are required.
 
     One instance serves one shard or one `publish`. If your system cannot store positions, subclass `AppendSink`.
-
-    With `read_history`, `write_identity`, `verify_published` and `verify_shards` (all or none), the node notices a sink
-    that has lost records, is ahead of the mesh, or belongs to another task of the same name. It calls them without
-    `open`, before a run begins and before it is published, and may go on to use the same instance. Keep their state
-    next to the records, so that restoring a backup takes both back in time. Such a sink must return full checkpoints.
+    For anything more, such as `collect diff` or erasure, also inherit a class of the module `capabilities`.
 
     Attributes:
         effect: How often a record is stored if nodes die.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
-        first_run_modes: The modes in which the node offers small runs to `commit_first_run`.
         upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
-        mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. If it can also
-            `flush`, it gets whole transactions, and must keep the values that a change omits.
-        routes_changes: It takes a history of several tables, and keeps them apart if its options have `{stream}`. See
-            `create_change_sink`.
+        mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         separates_sites: It honours `PluginContext.site`. A sink that can replace or mirror needs it to be used by a
             task with `sites`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
-        verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
 
     """
 
     modes: ClassVar[frozenset[str]] = frozenset({"append"})
     effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
     refuses_at_commit: ClassVar[bool] = False
-    first_run_modes: ClassVar[frozenset[str]] = frozenset()
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
-    routes_changes: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     separates_sites: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
-    verifiable: ClassVar[bool] = False
-
-    def __init_subclass__(cls, **keywords: Any) -> None:
-        super().__init_subclass__(**keywords)
-        cls.verifiable = cls.read_history is not Sink.read_history
 
     @abstractmethod
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -472,47 +404,8 @@ class Sink(Plugin[OptionsT]):
 
         """
 
-    @classmethod
-    async def create_change_sink(
-        cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool
-    ) -> "Sink | None":
-        """For a sink that `routes_changes`: return the sink that takes the batches of all tables.
-
-        Args:
-            create_sink: Returns a new instance of this class, in whose options `{stream}` is the given table.
-            is_shared: The options have no `{stream}`.
-
-        Returns:
-            None if an ordinary instance takes them. It must then replace `{stream}` by `Batch.stream` itself.
-
-        """
-        return None
-
-    async def flush(self, expected: Position) -> None:
-        """Free the memory of the written records, without making them visible. The next commit includes them.
-
-        Called in place of `commit` within a large transaction of a source that `captures_changes`, and raises the same.
-        """
-
     async def publish(self, run: RunSummary) -> None:
         """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
-
-    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
-        """Do the first `commit` of the run's only shard and `publish` in one atomic step, so that no staging is needed.
-
-        It raises `PositionMoved` as `commit` does. To decline, for example because a record is refused, store nothing,
-        keep the written records and return False. The node then calls `commit` and `publish`.
-        """
-        return False
-
-    async def commit_first_run(self, run: FirstRun) -> bool:
-        """Store and publish a small run in one atomic step, if the sink has no trace of its task. Called before `open`.
-
-        It may share a transaction with other tasks; see `PluginContext.shared`. If it returns True, the other methods
-        must afterwards answer as if the run had been opened, committed and published. To decline, for example because a
-        record is refused, store nothing and return False. The node then goes on to check and open this instance.
-        """
-        return False
 
     async def check_batch(self, batch: Batch) -> None:
         """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""
@@ -527,174 +420,16 @@ class Sink(Plugin[OptionsT]):
         """Whether the sink holds as many uncommitted records as it can. The node then commits at once."""
         return False
 
-    @property
-    def accepts_structs(self) -> bool:
-        """Whether the sink only encodes records with msgspec, so that they may be structs instead of dicts."""
-        return False
-
-    async def erase_records(self, erasure: Erasure) -> int:
-        """Delete the stored records that match, and return their number. Called without `open`.
-
-        Retention and `collect task erase` need it. Default: raise `Permanent`.
-        """
-        raise Permanent("it cannot delete records; delete them where it has sent them", code="plugin")
-
-    async def execute_sql(self, script: str, seconds: float) -> None:
-        """Run the statements of a SQL step within a time limit. Called without `open`. Default: the sink has no SQL."""
-        raise Permanent("it cannot run SQL", code="plugin")
-
-    async def find_remains(self, erasure: Erasure) -> list[str]:
-        """Name the places where the sink's own state, such as a stored position, still contains an erased value."""
-        return []
-
     @staticmethod
     def is_case_sensitive(options: OptionsT) -> bool:
         """Tell whether streams whose names differ only in case get different places. If not, one gets a suffix."""
         return False
 
-    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
-        """Return the name of the place that the sink writes to, and those of the places that its records refer to.
-
-        A stream then runs after the streams that it refers to, as a foreign key requires. Called without `open`.
-        """
-        return "", ()
-
-    @classmethod
-    def discard_run(cls, roots: Roots, path: str, run: str) -> None:
-        """Remove the unpublished files of a run that will never continue. `path` is below a root."""
-
-    async def read_content(self, task: str) -> SinkContent:
-        """Describe what the destination holds, without changing it. `collect copy` asks before it replaces records."""
-        return SinkContent(history=await self.read_history(task) if self.verifiable else SinkHistory())
-
-    async def compute_fingerprint(self, task: str, previous: str) -> str:
-        """Return a short text that changes whenever rows of the destination are added, updated or deleted; "" for none.
-
-        `collect copy` stores it after a full run, and asks before it replaces rows whose fingerprint has changed.
-        `previous`: the stored one, or "". Return it if the rows are the same, but are stored differently by now.
-        Default: a digest of all rows of `read_copy`. Override it if the system has a cheaper way.
-        """
-        if type(self).read_copy is Sink.read_copy:
-            return ""
-        copy = CopyContext(task=task)
-        await self.describe_copy(copy)
-        return str(sum([digest_rows([batch]) async for batch in self.read_copy(copy, RowSelection())]))
-
-    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        """Describe the copy of a stream, for `collect diff`; see the module `copies`. Called without `open`.
-
-        Raises:
-            Permanent: With the code "not-comparable", if the destination cannot be compared with the source.
-
-        """
-        if type(self).read_copy is Sink.read_copy:
-            reason = "it cannot be read back; compare a sink that writes to a database or to files"
-            raise Permanent(reason, code="not-comparable")
-        if copy.changes and copy.mode != "upsert":
-            reason = "it holds a history of changes, not the rows of the source; compare a sink that holds a mirror"
-            raise Permanent(reason, code="not-comparable")
-        obstacle = "it cannot change single rows" if type(self).repair_copy is Sink.repair_copy else ""
-        if not (obstacle or copy.key):
-            obstacle = "the rows have no key"
-        if not obstacle and copy.mode == "append":
-            obstacle = "it appends, so a key may have several rows"
-        return StoredCopy(
-            keeps_old_rows=copy.mode == "append" or (copy.mode == "upsert" and not copy.changes),
-            merges_keys=copy.mode == "upsert",
-            repair_obstacle=obstacle and f"{obstacle}; to replace the copy, run `{self.context.refresh_command}`",
-        )
-
-    def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
-        """Yield the rows of a copy, best in the order of their key; none if the destination is missing.
-
-        Called after `describe_copy`, any number of times. It must not change anything. Positions are ignored.
-        """
-        raise NotImplementedError
-
-    async def count_copy(self, copy: CopyContext) -> int | None:
-        """Count the rows of a copy without reading them. None: they must be read."""
-        return None
-
-    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
-        """Rewrite some rows in one atomic step. The task may be running, and its positions must stay as they are.
-
-        Exclude other writers, and read `repair.selection` again. If `digest_rows` of it is no longer `repair.digest`,
-        change nothing and return False. Called after `describe_copy`.
-        """
-        raise NotImplementedError
-
-    async def take_over(self, task: str) -> None:
-        """Make the task the owner of a foreign destination. Its records stay until the task starts over."""
-
-    async def discard_unpublished(self, task: str) -> None:
-        """Remove the records that the task has staged. None of its runs is executing, and none will continue."""
-
-    async def read_history(self, task: str) -> SinkHistory:
-        """Return what the sink remembers of the task with this id."""
-        raise NotImplementedError
-
-    async def write_identity(self, task: str, identity: str) -> None:
-        """Store a short text that identifies the task, in place of the previous one."""
-        raise NotImplementedError
-
-    async def verify_published(self, task: str, *, accept: bool) -> str:
-        """Describe published records that are missing, such as "table 'orders' does not exist"; "" if none are.
-
-        It must be cheap, however large the result is. Records that the sink itself deleted are not missing. With
-        `accept`, take the present content as complete from now on, and return "".
-        """
-        raise NotImplementedError
-
-    async def verify_shards(
-        self, context: SinkContext, shards: Sequence[str], *, discard: bool
-    ) -> Mapping[str, Position]:
-        """Return the committed positions, by shard key. Leave out shards that have lost unpublished records.
-
-        Args:
-            context: Names the task and the run.
-            shards: The keys of the shards to look up.
-            discard: Also remove the rest of a shard that has lost records, so that `open` finds it empty.
-
-        """
-        raise NotImplementedError
-
-    @classmethod
-    def locate_output(cls, path: str) -> OutputFiles | None:
-        """Say which files the sink writes if its option `path` has this value. It then needs `export` and `verify`."""
-        return None
-
-    @classmethod
-    def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
-        """Read a piece of the published result, for `collect task export`. Raise `Permanent` if that is impossible.
-
-        Args:
-            roots: The folders of the node.
-            path: The sink's option `path`.
-            at: (0, 0) for the first piece, then the `next` of the previous one.
-            seen: "" for the first piece, then the `seen` of the previous one. Use it to notice a replaced result.
-
-        """
-        raise NotImplementedError
-
-    @staticmethod
-    def verify(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
-        """Check the published files, for `collect cluster verify`. Runs in a thread.
-
-        Args:
-            roots: The folders of the node.
-            folder: The `folder` from `locate_output`.
-            task: The id of the task that should own it.
-            deep: Read all files and compare their checksums.
-            repair: Rebuild what can be rebuilt from the sink's own state.
-
-        """
-        raise NotImplementedError
-
     async def shutdown(self) -> None:
         """Release all resources, and discard uncommitted records. It may be called twice."""
 
 
-class AppendSink(Sink[OptionsT]):
+class AppendSink(Sink[OptionsT], RoutesChanges):
     """A sink for a system that stores no positions, such as a queue or a webhook. Only `write` is required.
 
     `write` must not return before the records are delivered. A sink that buffers them must deliver them in `commit`.
@@ -707,7 +442,6 @@ class AppendSink(Sink[OptionsT]):
 
     effect = Effect.AT_LEAST_ONCE
     upserts_by_default = False  # each run would send the records at the cursor again
-    routes_changes = True
     shard: SinkContext
 
     @classmethod
@@ -840,6 +574,9 @@ async def read_source(source: Source[Any], context: PluginContext, options: Any)
         await source.shutdown()
 
 
+_CAPABILITIES: dict[type, Sequence[type[Capability]]] = {Source: SOURCE_CAPABILITIES, Sink: SINK_CAPABILITIES}
+
+
 def find_fault(plugin: object, base: type) -> str | None:
     """Explain why a node would refuse this plugin class, and how to fix it. None: it would accept it.
 
@@ -857,13 +594,34 @@ def find_fault(plugin: object, base: type) -> str | None:
         inspect.signature(plugin).bind()
     except TypeError:
         return "its __init__ must take no arguments; use self.options in the other methods instead"
-    methods = dict(inspect.getmembers(plugin, inspect.isfunction))
-    for name, declared in inspect.getmembers(
-        RecordSource if issubclass(plugin, RecordSource) else base, inspect.isfunction
-    ):
+    capabilities = _CAPABILITIES.get(base, ())
+    contracts = [RecordSource if issubclass(plugin, RecordSource) else base]
+    contracts += [capability for capability in capabilities if issubclass(plugin, capability)]
+    return find_undeclared_capability(plugin, capabilities) or _find_wrong_method(plugin, contracts)
+
+
+def find_undeclared_capability(plugin: type, capabilities: Iterable[type[Capability]]) -> str | None:
+    """Explain which of these capabilities the plugin implements without inheriting it. None: there is none."""
+    for capability in capabilities:
+        names = [name for name in list_methods(capability) if name in dir(plugin)]
+        if names and not issubclass(plugin, capability):
+            return (
+                f"it defines {', '.join(names)}, which the node calls only in a subclass of {capability.__name__}; "
+                f"add collect_node.plugin.{capability.__name__} to its base classes, or choose another name"
+            )
+    if issubclass(plugin, Source) and plugin.captures_changes != issubclass(plugin, FollowsLog):
+        return "it sets captures_changes; add collect_node.plugin.FollowsLog to its base classes instead"
+    return None
+
+
+def _find_wrong_method(plugin: type, contracts: Iterable[type]) -> str | None:
+    """Find a method that is a plain function where its base class has a coroutine, or the other way round."""
+    methods = dict(inspect.getmembers(plugin, inspect.isroutine))
+    declarations = [member for contract in contracts for member in inspect.getmembers(contract, inspect.isroutine)]
+    for name, declared in declarations:
         method = methods.get(name, declared)
         is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
-        if name in ("collect", "read_records", "read_rows", "read_copy"):
+        if name in ("collect", "read_records", "read_rows", "read_copy", "preview_table"):
             if is_async or inspect.isgeneratorfunction(method):
                 return f"its {name} must be an `async def` that uses `yield`"
         elif is_async != inspect.iscoroutinefunction(declared):

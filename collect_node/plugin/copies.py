@@ -3,8 +3,8 @@
 A *copy* is the logical content of a destination for one stream: the rows that a user would expect to equal the source.
 It has only published rows. It lacks the rows that are marked as deleted, and the columns that the sink itself adds.
 
-A sink implements `Sink.read_copy`, and may implement `describe_copy` and `repair_copy`. If a source plugin can read the
-destination, `base.read_source` does the work.
+A sink inherits `Comparable` or `Repairable`. If a source plugin can read the destination, `base.read_source` does the
+work of `read_copy`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,7 +19,8 @@ from collect_node.plugin.types import Schema, TimeUnit
 from collect_node.plugin.values import to_json_value
 
 BATCH_RECORDS, BATCH_BYTES = 50_000, 4 << 20
-"""A good size for the batches of `Sink.read_copy`."""
+"""A good size for the batches of `Comparable.read_copy`."""
+HISTORY_OBSTACLE = "it holds a history of changes, not the rows of the source; compare a sink that holds a mirror"
 
 
 class CopyContext(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ Token = tuple[int, str, int]
 """`(epoch, node id, boot)`: the fencing token of leases and commits. The larger tuple is newer."""
 
 MAX_VERIFIED_ROWS = 100_000
-"""Rows of a table or collection that `Sink.verify_published` counts at most. That takes about 10 ms."""
+"""Rows of a table or collection that `Verifiable.verify_published` counts at most. That takes about 10 ms."""
 _SHORT_NUMBER = re.compile(r"-?\d{1,4}")
 """Such a number occurs by chance in times and error messages."""
 
@@ -381,11 +381,11 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FirstRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The first run of a task, if it is a full run with a single shard and few records. See `Sink.commit_first_run`.
+    """The first run of a task, if it is a full run with a single shard and few records. Only for built-in sinks.
 
     Attributes:
         context: The shard, as `Sink.open` would get it.
-        identity: The text that `Sink.write_identity` would get.
+        identity: The text that `Verifiable.write_identity` would get.
         batches: All batches of the shard.
         position: The end of the last batch; None if there is none.
         plan: If not None, the position to store for a second shard with the key "plan", which has no records.
@@ -512,10 +512,10 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OutputFiles(msgspec.Struct, frozen=True):
-    """Where a sink puts its files, as `Sink.locate_output` returns it. Paths are `root:relative`, or URLs.
+    """Where a sink puts its files, as `WritesFiles.locate_output` returns it. Paths are `root:relative`, or URLs.
 
     Attributes:
-        folder: The folder that `Sink.verify` checks.
+        folder: The folder that `WritesFiles.verify` checks.
         example: A typical path of a result file. A task whose source would read it is refused.
         export_obstacle: Why the files cannot be exported as one, and what to do instead; "" if they can.
 
@@ -527,7 +527,7 @@ class OutputFiles(msgspec.Struct, frozen=True):
 
 
 class ExportPiece(msgspec.Struct):
-    """About 1 MiB of an exported result. `next` and `seen` are passed to the next `Sink.export`; None: it has ended."""
+    """About 1 MiB of an exported result. `next` and `seen` are passed to the next `export`; None: it has ended."""
 
     data: bytes
     next: tuple[int, int] | None
@@ -535,7 +535,7 @@ class ExportPiece(msgspec.Struct):
 
 
 class FolderReport(TypedDict):
-    """What `Sink.verify` has found in a `folder`.
+    """What `WritesFiles.verify` has found in a `folder`.
 
     Attributes:
         runs: Run id -> its published records.

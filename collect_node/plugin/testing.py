@@ -40,6 +40,7 @@ from collect_node.plugin import (
     Transform,
 )
 from collect_node.plugin.base import find_fault
+from collect_node.plugin.capabilities import Verifiable
 from collect_node.plugin.tree import Tree
 
 TASK_ID = "contract"
@@ -434,7 +435,8 @@ class _SinkSuite:
         if self._make().effect is Effect.EXACTLY_ONCE:
             assert position == 30, f"open: the position is {position!r}; the last commit stored 30"
             count, cursor = self.checkpoint.committed_records, self.checkpoint.max_cursor
-            assert not sink.verifiable or None not in (count, cursor), "open: the checkpoint is incomplete"
+            is_complete = None not in (count, cursor)
+            assert is_complete or not isinstance(sink, Verifiable), "open: the checkpoint is incomplete"
             assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 records"
             assert cursor in (None, max_cursor), f"open: max_cursor is {cursor!r}, not {max_cursor!r}"
         await sink.write(_make_batch(self.records, 30, 40))

@@ -4,6 +4,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from collect_node.plugin import SinkTraits
+
 SiteState = Literal["invited", "online", "offline", "revoked"]
 
 # ---- what a site and the main mesh exchange
@@ -20,16 +22,16 @@ SITE_PROTOCOL = 1
 """The version of what a site and the main mesh exchange. Versions before 3.0.0 name none."""
 
 
-class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class AssignedSink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a site must know about the sink of a task. It never learns the sink's options.
 
-    - `modes`: those that the plugin supports.
-    - `flags`: the attributes of the plugin that hold, such as "mirrors_changes".
+    - `traits`: what the plugin can do.
+    - `deletes_rows`: an upsert removes or marks the rows that the source no longer has.
     - `mode`, `key`: as in the task file.
     """
 
-    modes: list[str] = []
-    flags: list[str] = []
+    traits: SinkTraits = SinkTraits()
+    deletes_rows: bool = False
     mode: str = ""
     key: list[str] = []
 
@@ -51,7 +53,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     name: str
     created_ms: int
     spec: dict[str, Any]
-    sink: SinkTraits
+    sink: AssignedSink
     paused: bool = False
     generation: int = 0
     refreshes: int = 0

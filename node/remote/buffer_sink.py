@@ -11,6 +11,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     Columns,
+    Flushable,
     Permanent,
     Position,
     PositionMoved,
@@ -38,8 +39,8 @@ _RETRY_DELAY, _PATIENCE = 2.0, 10 * 365 * 86_400.0
 """Seconds. A shard waits for its buffer however long that takes."""
 
 
-class BufferSink(Sink[Any]):
-    """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.upstream`."""
+class BufferSink(Sink[Any], Flushable):
+    """Needs no `initialize`. `table`: the task's `[sink]`; see `plugins.site_buffer`."""
 
     typed = True
 

@@ -7,6 +7,7 @@ sink for its position, as after any crash.
 
 import asyncio
 import contextlib
+import functools
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any
@@ -24,6 +25,7 @@ from collect_node.plugin import (
     RecordsRefused,
     Retryable,
     Sink,
+    SinkTraits,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
 from node.calls import Ask, Call, R
@@ -129,8 +131,7 @@ class _SinkProxy:
         self._number = number = self._number + 1
         sent = None if batch is None else SentBatch.from_batch(batch)
         reply = await self._session.send_request(SinkRequest(number, method, sink_calls.encode_value(arguments), sent))
-        if reply.state is not None:
-            vars(self).update(msgspec.structs.asdict(reply.state))
+        self.needs_commit = reply.needs_commit
         if reply.notices is not None:
             self._add_notices(reply.notices)
         current = {} if batch is None else {number: batch.records}
@@ -186,7 +187,7 @@ def _restore_refusals(refused: Sequence[RefusedRecord], sent: dict[int, Sequence
 
 
 def _forward_method(name: str) -> Callable[..., Awaitable[Any]]:
-    signature = inspect.signature(getattr(Sink, name))
+    signature = inspect.signature(sink_calls.FORWARDED_METHODS[name])
 
     async def call_sink(self: _SinkProxy, *arguments: Any, **keywords: Any) -> Any:
         named = signature.bind(self, *arguments, **keywords).arguments
@@ -199,11 +200,15 @@ def _forward_method(name: str) -> Callable[..., Awaitable[Any]]:
     return call_sink
 
 
-RemoteSink: Any = type(
-    "RemoteSink",
-    (_SinkProxy, Sink),
-    {name: _forward_method(name) for name in sink_calls.FORWARDED_METHODS - vars(_SinkProxy).keys()},
-)
+@functools.cache
+def _build_proxy_class(traits: SinkTraits) -> type[Any]:
+    """Return the class of a `RemoteSink`: it has the attributes and the capabilities of the real sink."""
+    contracts: list[type] = [Sink, *filter(traits.has, sink_calls.FORWARDED_CAPABILITIES)]
+    names = {name for contract in contracts for name in vars(contract)} & sink_calls.FORWARDED_METHODS.keys()
+    methods = {name: _forward_method(name) for name in names - vars(_SinkProxy).keys()}
+    attributes = {name: value for name, value in msgspec.structs.asdict(traits).items() if name in vars(Sink)}
+    attributes |= {"typed": traits.typed, "modes": frozenset(traits.modes)}
+    return type("RemoteSink", (_SinkProxy, *contracts), methods | attributes)
 
 
 async def connect_sink(
@@ -219,11 +224,12 @@ async def connect_sink(
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(serving, node=job.sink_nodes[index]))
     session = _Session(ask, name, drain_job)
-    sink: Sink = RemoteSink(session, add_notices)
-    assert isinstance(sink, _SinkProxy)
+    creator = _SinkProxy(session, add_notices)
     try:
-        await sink.call_method(sink_calls.CREATE, {"index": index})
+        created = await creator.call_method(sink_calls.CREATE, {"index": index})
     except BaseException:
         await session.close()
         raise
+    traits = msgspec.convert(decode_builtins(created.value), SinkTraits)
+    sink: Sink = _build_proxy_class(traits)(session, add_notices)
     return sink

@@ -1,6 +1,6 @@
 """The messages between a `RemoteSink` and the job that runs the real sink: one `SinkReply` for each `SinkRequest`.
 
-The type hints of `Sink` decide how the arguments and the result of each method are decoded.
+The type hints of `Sink` and its capabilities decide how the arguments and the result of each method are decoded.
 """
 
 import datetime as dt
@@ -13,19 +13,28 @@ from typing import Any, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Effect, Sink
+from collect_node.plugin import Batch, Comparable, Erasable, Flushable, Repairable, Sink, Verifiable
+from collect_node.plugin.capabilities import Capability
 from node.core.protocol.jobs import JobCounts
+from plugins.capabilities import CommitsAndPublishes, HasReferences, RunsSql
 from plugins.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins
 from plugins.encoding.encoded import EncodedBatch
 
 MAX_MESSAGE_BYTES = (1 << 32) - 1
 """Members of a mesh trust each other, so this is only what the length of a frame can express."""
 CREATE, NEXT_BATCH, END_READING = "create", "next_batch", "end_reading"
-"""Requests that are not methods of `Sink`. The last two continue `read_copy`."""
-FORWARDED_METHODS = frozenset(
-    name for name, method in vars(Sink).items() if inspect.iscoroutinefunction(method) and name != "commit_first_run"
-)
-"""`commit_first_run` shares a transaction with other tasks of its process, so a remote sink declines it."""
+"""Requests that are not methods of `Sink`. The first returns its `SinkTraits`. The others continue `read_copy`."""
+FORWARDED_CAPABILITIES: tuple[type[Capability], ...] = (
+    Verifiable, Repairable, Comparable, Erasable, Flushable, RunsSql, HasReferences, CommitsAndPublishes,
+)  # fmt: skip
+"""A subclass stands before its base. The other capabilities have only class methods, or work within one process."""
+FORWARDED_METHODS = {
+    name: method
+    for contract in (Sink, *FORWARDED_CAPABILITIES)
+    for name, method in vars(contract).items()
+    if inspect.isfunction(method) and (inspect.iscoroutinefunction(method) or name == "read_copy")
+}
+"""The declarations of the methods that a request may name."""
 _KEPT_TYPES = (bytes, Decimal, dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID)
 """A position, a cursor or a key keeps its class."""
 
@@ -55,16 +64,6 @@ class SinkRequest(msgspec.Struct, array_like=True):
     batch: SentBatch | None = None
 
 
-class SinkState(msgspec.Struct, array_like=True):
-    """The attributes of `Sink` that may depend on the instance."""
-
-    typed: bool
-    effect: Effect
-    verifiable: bool
-    refuses_at_commit: bool
-    needs_commit: bool
-
-
 class RefusedRecord(msgspec.Struct, array_like=True):
     """`request`: the number of the request that carried the record; 0 if none did. `index`: its place in that batch."""
 
@@ -92,7 +91,7 @@ class SinkReply(msgspec.Struct):
     has_moved: bool = False
     refused: list[RefusedRecord] = []
     failure: SinkFailure | None = None
-    state: SinkState | None = None
+    needs_commit: bool = False
     notices: JobCounts | None = None
 
 
@@ -113,4 +112,4 @@ def convert_value(method: str, name: str, value: Any) -> Any:
 
 @functools.cache
 def _read_type_hints(method: str) -> dict[str, Any]:
-    return get_type_hints(getattr(Sink, method))
+    return get_type_hints(FORWARDED_METHODS[method])

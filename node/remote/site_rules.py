@@ -105,7 +105,7 @@ class SiteRules:
             raise _build_refusal(f"the name {run.label!r} for the stream {run.stream!r}")
         if run.task_mode not in (spec.mode, "full") or (run.changes and not self._source.captures_changes):
             raise _build_refusal(f"a run in mode {run.task_mode!r}" + " with changes" * run.changes)
-        modes = self._registry.get_sink(table["plugin"]).modes
+        modes = self._registry.get_sink_traits(table).modes
         if run.mode not in {*modes, "append"} or (not run.stream and table.get("mode", run.mode) != run.mode):
             raise _build_refusal(f"the sink mode {run.mode!r}")
         if not run.stream and run.mode == "upsert" and tuple(table.get("key") or run.key) != run.key:
@@ -132,7 +132,7 @@ class SiteRules:
 
     def name_stream(self, run: SiteRun, batch: Batch) -> Batch:
         """Give a batch the stream that was checked, if the sink chooses a table by the stream of the batch."""
-        sink = self._registry.get_sink(self._spec.sink[0]["plugin"])
+        sink = self._registry.get_sink_traits(self._spec.sink[0])
         return replace(batch, stream=run.stream or self._label or batch.stream) if sink.separates_streams else batch
 
     def _check_stream(self, name: str) -> None:

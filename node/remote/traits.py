@@ -1,32 +1,52 @@
 """Describes the sink of a task to its sites, and builds the sink of their own tasks from that description."""
 
-from collect_node.plugin import Sink
-from collect_node.schema.sites import Assignment, SinkTraits
+import msgspec
+
+from collect_node.plugin import Flushable, RoutesChanges, SinkTraits, WritesFiles
+from collect_node.schema.sites import AssignedSink, Assignment
 from collect_node.schema.spec import PluginTable
 from node.spec.effective import deletes_rows
 from plugins.registry import PluginRegistry
-from plugins.upstream import ALL_FLAGS, BUFFER_PREFIX, MODES
+from plugins.site_buffer import BUFFER_SINK
 
 
-def describe_sink(table: PluginTable, registry: PluginRegistry) -> SinkTraits:
+def describe_sink(table: PluginTable, registry: PluginRegistry) -> AssignedSink:
     """Raises Permanent if this node lacks the plugin."""
-    plugin = registry.get_sink(table["plugin"])
-    writes_files = plugin.locate_output(str(table.get("path"))) is not None
-    holds = [plugin.mirrors_changes, plugin.stages_runs, plugin.typed, plugin.upserts_by_default]
-    holds += [plugin.flush is not Sink.flush, deletes_rows(table), writes_files]
-    flags = [flag for flag, is_set in zip(ALL_FLAGS, holds, strict=True) if is_set]
-    return SinkTraits(modes=sorted(plugin.modes), flags=flags, mode=table.get("mode", ""), key=table.get("key", []))
+    return AssignedSink(
+        traits=registry.get_sink_traits(table),
+        deletes_rows=deletes_rows(table),
+        mode=table.get("mode", ""),
+        key=table.get("key", []),
+    )
 
 
 def build_buffer_table(assignment: Assignment) -> PluginTable:
     """Return the only sink of the site's task."""
     sink = assignment.sink
-    traits = sorted({*sink.modes, *sink.flags} & {*MODES, *ALL_FLAGS})
-    given = {"mode": sink.mode, "key": sink.key}
+    traits = msgspec.json.decode(msgspec.json.encode(_derive_buffer_traits(sink.traits)))  # with lists, as in a file
+    given = {"deletes_rows": sink.deletes_rows, "mode": sink.mode, "key": sink.key}
     return {
-        "plugin": BUFFER_PREFIX + "+".join(traits),
+        "plugin": BUFFER_SINK,
         "task": assignment.task,
         "created_ms": assignment.created_ms,
         "generation": assignment.generation,
+        "traits": traits,
         **{name: value for name, value in given.items() if value},
     }
+
+
+def _derive_buffer_traits(sink: SinkTraits) -> SinkTraits:
+    """Keep the traits that decide how the source is read. The others are those of the buffer.
+
+    The buffer stores each record once and keeps the streams apart, but it cannot read or erase what it has delivered.
+    """
+    kept = [capability for capability in (Flushable, WritesFiles) if sink.has(capability)]
+    return SinkTraits(
+        capabilities=tuple(sorted(capability.__name__ for capability in (*kept, RoutesChanges))),
+        modes=sink.modes,
+        typed=sink.typed,
+        upserts_by_default=sink.upserts_by_default,
+        mirrors_changes=sink.mirrors_changes,
+        stages_runs=sink.stages_runs,
+        separates_streams=True,
+    )

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 
 import msgspec
 
-from collect_node.plugin import PluginOptions, Sink, Source, Transform
+from collect_node.plugin import PluginOptions, SinkTraits, Source, Transform
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
@@ -49,7 +49,7 @@ from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.registry import Registry
-from plugins.upstream import BUFFER_PREFIX
+from plugins.site_buffer import BUFFER_SINK
 
 S = TypeVar("S", bound=msgspec.Struct)
 EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
@@ -153,7 +153,7 @@ class SpecChecker:
         elif UPSTREAM in (spec.tenant, self._token_tenant):
             message = "is reserved for the tasks that a site gets from its main mesh"
             problems.add("/tenant", message, value=UPSTREAM, remedy="choose another tenant")
-        elif any(str(table.get("plugin")).startswith(BUFFER_PREFIX) for table in spec.sink):
+        elif any(table.get("plugin") == BUFFER_SINK for table in spec.sink):
             message = "is only for the tasks that a site gets from its main mesh"
             problems.add("/sink", message, remedy="submit the task there, with `sites`")
         if self._token_tenant is not None:
@@ -322,7 +322,7 @@ class SpecChecker:
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
             if spec.sites is not None and not problems.has_error_at(pointer):
-                check_site_sink(plugins.registry.get_sink(table["plugin"]), table, pointer, problems)
+                check_site_sink(plugins.registry.get_sink_traits(table), table, pointer, problems)
                 if not wrong:
                     check_site_queue(spec, source, table, pointer, problems)
             elif not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
@@ -367,7 +367,7 @@ def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, so
     """Require a key in every sink. A sink that upserts may take it from the source."""
 
     def has_key(table: PluginTable) -> bool:
-        sink = cast("type[Sink]", registry.find_plugin("sink", str(table.get("plugin"))) or Sink)
+        sink = registry.find_sink_traits(table) or SinkTraits()
         default = "upsert" if "upsert" in sink.modes and sink.upserts_by_default else "append"
         return bool(table.get("key")) or (source_keys and table.get("mode", default) == "upsert")
 

@@ -8,8 +8,10 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Source
-from collect_node.schema.spec import DiffSpec, Expectations, Limits, Retry, TaskSpec
+from collect_node.plugin import Comparable, Source
+from collect_node.plugin.copies import HISTORY_OBSTACLE
+from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
+from plugins.registry import PluginRegistry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
 
@@ -62,6 +64,16 @@ def explain_incomparable(source: type[Source]) -> str:
         return "its source gives each record only once"
     if not (source.captures_changes or source.modes & {"full", "range"}):
         return "its source gives only new records, and cannot be read in full"
+    return ""
+
+
+def explain_incomparable_sink(table: PluginTable, registry: PluginRegistry, *, changes: bool) -> str:
+    """Say why a sink cannot be compared; "" if it can. `changes`: the source of its task follows a log."""
+    traits = registry.get_sink_traits(table)
+    if not traits.has(Comparable):
+        return "it cannot be read back; compare a sink that writes to a database or to files"
+    if changes and not (traits.mirrors_changes and table.get("mode", "upsert") == "upsert"):
+        return HISTORY_OBSTACLE
     return ""
 
 

@@ -10,7 +10,7 @@ import msgspec
 from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.option_decoding import build_converter
-from plugins.upstream import DELETES, parse_traits
+from plugins.site_buffer import BUFFER_SINK
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 
@@ -221,8 +221,9 @@ def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
 
 def deletes_rows(sink: PluginTable) -> bool:
     """Check whether an upsert removes or marks the rows that the source no longer has."""
-    on_delete = sink.get("on_delete")
-    return on_delete not in (None, "keep") or DELETES in parse_traits(sink["plugin"])
+    if sink["plugin"] == BUFFER_SINK:
+        return bool(sink.get("deletes_rows"))
+    return sink.get("on_delete") not in (None, "keep")
 
 
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:

@@ -1,6 +1,6 @@
 """Warns of what an edit does not reach: copies that the task no longer writes, and the buffers of sites."""
 
-from collect_node.plugin import AppendSink, Source
+from collect_node.plugin import Source
 from collect_node.schema.spec import TaskSpec
 from node.spec import streams
 from node.spec.endpoints import describe_endpoint
@@ -37,8 +37,8 @@ def _may_leave_copies(before: TaskSpec, after: TaskSpec, registry: Registry) -> 
     """With `{stream}`, the sink may hold copies of tables that were dropped or left out at any earlier time."""
     destinations = [describe_endpoint(table) for table in after.sink]
     for table in before.sink:
-        plugin = registry.find_plugin("sink", table["plugin"])
-        only_appends = plugin is not None and issubclass(plugin, AppendSink)
+        traits = registry.find_sink_traits(table)
+        only_appends = traits is not None and traits.is_append_only
         if only_appends or streams.has_placeholder(table) or describe_endpoint(table) not in destinations:
             return True
     return _may_remove_tables(before, after, registry) or any(rule.skip for rule in before.streams.values())

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from collect_node.plugin import Plugin, Source
+from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.tree import is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -171,17 +171,17 @@ class PluginChecker:
         upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
         given = table if isinstance(table, dict) else {}
         usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") or upserts else "append")))
-        plugin = self.check_table("sink", table, pointer, problems, placed=placed, usage=usage)
-        if plugin is None:
+        if self.check_table("sink", table, pointer, problems, placed=placed, usage=usage) is None:
             return
-        _check_sink_keys(plugin, table, pointer, problems, full=mode == "full", source_keys=source_keys)
+        traits = self.registry.get_sink_traits(table)
+        _check_sink_keys(traits, table, pointer, problems, full=mode == "full", source_keys=source_keys)
         appends = table.get("key") and table.get("mode", "append") == "append"
         if mode == "incremental" and appends and not problems.has_error_at(f"{pointer}/key"):
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
             problems.add(
                 f"{pointer}/key",
                 "an appending sink with a key would store the records at the cursor twice",
-                allowed='mode = "upsert"' if "upsert" in plugin.modes else "no key",
+                allowed='mode = "upsert"' if "upsert" in traits.modes else "no key",
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
 
@@ -394,14 +394,14 @@ def _report_option_problem(problem: OptionProblem, pointer: str, problems: SpecP
 
 
 def _check_sink_keys(
-    plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool, source_keys: bool
+    traits: SinkTraits, table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool, source_keys: bool
 ) -> None:
     """Check `key` and `mode` of a sink.
 
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
     run replaces the previous one. So it is if the sink would otherwise upsert with the key of the source.
     """
-    key, modes = table.get("key"), plugin.modes
+    key, modes = table.get("key"), traits.modes
     if key is not None and not (isinstance(key, list) and all(isinstance(name, str) and name for name in key)):
         problems.add(f"{pointer}/key", "must be a list of field names", remedy='key = ["id"]')
         return

@@ -51,7 +51,7 @@ def describe_destinations(spec: TaskSpec, folders: Mapping[str, str], registry: 
     source = registry.get_source(spec.source["plugin"])
     as_one = spec.combine_streams or streams.get_stream_label(spec.source, source)
     if not as_one and streams.has_several_streams(spec, source):
-        sinks = [streams.add_subfolder(table, registry.get_sink(table["plugin"])) for table in sinks]
+        sinks = [streams.add_subfolder(table, registry) for table in sinks]
     return [_describe_destination(sink, {} if spec.isolated else folders) for sink in sinks]
 
 

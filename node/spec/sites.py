@@ -4,7 +4,7 @@ import copy
 import re
 from collections.abc import Mapping
 
-from collect_node.plugin import InvalidOption, Sink, Source
+from collect_node.plugin import InvalidOption, SinkTraits, Source
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -52,7 +52,7 @@ def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/transform", message, remedy='list them, such as fields = ["id", "total"]')
 
 
-def check_site_sink(sink: type[Sink], table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+def check_site_sink(sink: SinkTraits, table: PluginTable, pointer: str, problems: SpecProblems) -> None:
     """Refuse a sink with which one site could replace the rows of another."""
     if ("replace" in sink.modes or sink.mirrors_changes) and not sink.separates_sites:
         message = f"the sink {table['plugin']!r} cannot keep the records of several sites apart"

@@ -1,11 +1,11 @@
 """Checks the `[[steps]]` of a task: that each is complete, and that the task may run it."""
 
-from collect_node.plugin import Sink
 from collect_node.schema.spec import PluginTable, StepSpec, TaskSpec
 from node.spec.connections import make_connection_key
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems
 from plugins.bridges.step import ProgramStep
+from plugins.capabilities import RunsSql
 from plugins.registry import PluginRegistry
 
 MAX_TIMEOUT = 86_400
@@ -14,8 +14,7 @@ MAX_TIMEOUT = 86_400
 
 def list_sql_sinks(spec: TaskSpec, registry: PluginRegistry) -> list[int]:
     """List the indices of the sinks that can run SQL."""
-    sinks = (registry.get_sink(str(table["plugin"])) for table in spec.sink)
-    return [index for index, sink in enumerate(sinks) if sink.execute_sql is not Sink.execute_sql]
+    return [index for index, table in enumerate(spec.sink) if registry.get_sink_traits(table).has(RunsSql)]
 
 
 def build_program_table(step: StepSpec) -> PluginTable:

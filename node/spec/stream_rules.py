@@ -1,6 +1,6 @@
 """Checks `[streams]`, `combine_streams` and the use of `{stream}` in a task. Each run checks the stream names."""
 
-from collect_node.plugin import Sink, Source
+from collect_node.plugin import RoutesChanges, SinkTraits, Source, WritesFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
@@ -34,15 +34,19 @@ def check_streams(
     sinks, label = [], streams.get_stream_label(spec.source, source)
     for index, table in enumerate(spec.sink):
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
-            sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
-            # The mesh stores idle_timeout under its former name.
-            is_file = sink.locate_output(str(table.get("path"))) is not None
+            sinks.append(sink := plugins.registry.get_sink_traits(table))
+            is_file = sink.has(WritesFiles)
             if spec.source.get("idle_timeout") == "never" and is_file and not source.captures_changes:
                 problems.hints.append(_NEVER_PUBLISHED)
             _check_own_tables(spec, table, plugins, pointer, problems)
-            if separate and source.captures_changes and sink.routes_changes and not (is_file or sink.mirrors_changes):
+            if (
+                separate
+                and source.captures_changes
+                and sink.has(RoutesChanges)
+                and not (is_file or sink.mirrors_changes)
+            ):
                 _check_shared_queue(table, pointer, problems)
-            elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
+            elif separate and not label and (remedy := streams.explain_shared_sink(table, plugins.registry)):
                 problems.add(pointer, "would mix the records of several streams", remedy=remedy)
             elif (
                 separate and source.captures_changes and not (is_file or sink.separates_streams or sink.mirrors_changes)
@@ -86,7 +90,7 @@ def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems
 
 
 def _check_unnamed_stream(
-    table: PluginTable, sink: type[Sink], pointer: str, problems: SpecProblems, *, combined: bool
+    table: PluginTable, sink: SinkTraits, pointer: str, problems: SpecProblems, *, combined: bool
 ) -> None:
     """Refuse `{stream}` where neither the node nor the sink can fill it in."""
     for option in table:
@@ -105,7 +109,7 @@ def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: S
         problems.add(f"{pointer}/cursor", f'has no effect with mode = "{rule.mode}"', remedy="remove one of them")
 
 
-def _check_write_mode(rule: StreamSpec, sinks: list[type[Sink]], pointer: str, problems: SpecProblems) -> None:
+def _check_write_mode(rule: StreamSpec, sinks: list[SinkTraits], pointer: str, problems: SpecProblems) -> None:
     if rule.mode in SINK_MODES and not all(rule.mode in sink.modes for sink in sinks):
         allowed = ["full", "incremental", *(mode for mode in SINK_MODES if all(mode in sink.modes for sink in sinks))]
         problems.add(f"{pointer}/mode", "a sink cannot write in this mode", value=rule.mode, allowed=allowed)

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import InvalidOption, Permanent, Sink, Source, Stream, Transform, types
+from collect_node.plugin import InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
@@ -125,7 +125,7 @@ def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
     )
     keyless = (table for table in spec.sink if not table.get("key"))
     return any(
-        _choose_sink_mode(registry.get_sink(table["plugin"]), table, rule, incremental=incremental) == "upsert"
+        _choose_sink_mode(registry.get_sink_traits(table), table, rule, incremental=incremental) == "upsert"
         for table in keyless
     )
 
@@ -155,7 +155,7 @@ def choose_stream_settings(
         field = ""
     steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
     key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
-    tables = [(registry.get_sink(table["plugin"]), table) for table in spec.sink]
+    tables = [(registry.get_sink_traits(table), table) for table in spec.sink]
     keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
     if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
@@ -227,7 +227,7 @@ def may_have_field(field: str, columns: Collection[str], steps: Sequence[_Step])
     return not field or field in columns
 
 
-def _choose_sink_mode(sink: type[Sink], table: PluginTable, rule: StreamSpec, *, incremental: bool) -> str:
+def _choose_sink_mode(sink: SinkTraits, table: PluginTable, rule: StreamSpec, *, incremental: bool) -> str:
     """Return the mode of a sink if the stream has a key; "" for the default, which appends or replaces."""
     if rule.mode in ("append", "replace", "upsert"):
         return rule.mode
@@ -245,10 +245,7 @@ def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegis
         sinks = [fill_stream_name(table, label) if label else table for table in spec.sink]
         return replace(spec, sink=_apply_sink_settings(sinks, stream.sinks if stream else ()))
     sinks = [
-        fill_stream_name(table, label)
-        if label
-        else locate_stream_sink(table, stream, registry.get_sink(table["plugin"]))
-        for table in spec.sink
+        fill_stream_name(table, label) if label else locate_stream_sink(table, stream, registry) for table in spec.sink
     ]
     section = spec.incremental
     if section is None or section.field != stream.cursor_field:  # `start` and `lag` are values of the task's field
@@ -291,30 +288,32 @@ def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list
     return list_patterns("tables") + list_patterns("streams"), list_patterns("exclude")
 
 
-def locate_stream_sink(table: PluginTable, stream: StreamPlan, plugin: type[Sink]) -> PluginTable:
+def locate_stream_sink(table: PluginTable, stream: StreamPlan, registry: PluginRegistry) -> PluginTable:
     """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
-    if obstacle := explain_shared_sink(table, plugin):
+    if obstacle := explain_shared_sink(table, registry):
         raise Permanent(f"sink {table['plugin']} would mix several streams; {obstacle}", code="options")
-    return fill_stream_name(add_subfolder(table, plugin), stream.label or stream.name)
+    return fill_stream_name(add_subfolder(table, registry), stream.label or stream.name)
 
 
-def add_subfolder(table: PluginTable, plugin: type[Sink]) -> PluginTable:
+def add_subfolder(table: PluginTable, registry: PluginRegistry) -> PluginTable:
     """Append `{stream}` to the path of a sink that `makes_subfolders`."""
-    return {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"} if makes_subfolders(table, plugin) else table
+    if not makes_subfolders(table, registry):
+        return table
+    return {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"}
 
 
-def explain_shared_sink(table: PluginTable, plugin: type[Sink]) -> str:
+def explain_shared_sink(table: PluginTable, registry: PluginRegistry) -> str:
     """Return the remedy if the sink would write several streams to one place; "" if it keeps them apart."""
-    if has_placeholder(table) or plugin.separates_streams or makes_subfolders(table, plugin):
+    if has_placeholder(table) or registry.get_sink_traits(table).separates_streams or makes_subfolders(table, registry):
         return ""
     option = next((name for name in ("table", "collection", "path") if name in table), "")
     return f"put {PLACEHOLDER} into {f'its option {option}' if option else 'one of its options'}, {COMBINE_REMEDY}"
 
 
-def makes_subfolders(table: PluginTable, plugin: type[Sink]) -> bool:
+def makes_subfolders(table: PluginTable, registry: PluginRegistry) -> bool:
     """Check whether the sink writes a folder and has no `{stream}`, so that each stream gets a subfolder."""
-    output = plugin.locate_output(path) if isinstance(path := table.get("path"), str) else None
-    return output is not None and output.example != path and not has_placeholder(table)
+    output = registry.locate_output(table)
+    return output is not None and output.example != table["path"] and not has_placeholder(table)
 
 
 def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:

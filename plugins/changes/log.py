@@ -5,7 +5,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from collect_node.plugin import CollectContext, Effect, Record, Rejected, Schema, Source
+from collect_node.plugin import CollectContext, Effect, FollowsLog, Record, Rejected, Schema, Source
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import ChangePosition
 
@@ -89,7 +89,7 @@ class TablePage(NamedTuple):
     rejected: Sequence[Rejected] = ()
 
 
-class LogSource(Source[OptionsT]):
+class LogSource(Source[OptionsT], FollowsLog):
     """The log and the tables of a database. Subclass `ChangeSource`, which follows them.
 
     The options need `initial_snapshot`, `idle_timeout`, `stream`, `tables` and `exclude`. `prepare_load` and
@@ -98,7 +98,7 @@ class LogSource(Source[OptionsT]):
 
     modes = frozenset({"incremental"})
     effect = Effect.EXACTLY_ONCE
-    captures_changes = resumes_last_run = columnar = True
+    resumes_last_run = columnar = True
     deterministic = False
     stream_filters = ("tables", "exclude")
     whole_table: Any = (None, None)

@@ -23,12 +23,14 @@ from collect_node.plugin import (
     Position,
     PositionMoved,
     RecordsRefused,
+    Repairable,
     Retryable,
     RunSummary,
     Schema,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
     parse_type,
 )
 from collect_node.plugin.changes import ChangeStep
@@ -76,7 +78,7 @@ class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
         return find_ignored_deletes(self.on_delete, usage)
 
 
-class ClickHouseSink(Sink[ClickHouseSinkOptions]):
+class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     """Tables of ClickHouse. Tested against its engine (chdb), not against a server."""
 
     modes = frozenset({"upsert", "append", "replace"})

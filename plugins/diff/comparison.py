@@ -51,8 +51,8 @@ async def compare_batches(
 
     Args:
         source: The batches after the transforms, as a `typed` sink would get them. `Columns` are fastest.
-        stored: From `Sink.read_copy`.
-        copy: From `Sink.describe_copy`.
+        stored: From `Comparable.read_copy`.
+        copy: From `Comparable.describe_copy`.
         key: The fields that identify a row. Without any, the rows are compared as multisets.
         selection: Rows outside of it are left out on both sides, so either stream may have more.
         ignored: Fields that are not compared, such as the time of the load. Those of change capture never are.

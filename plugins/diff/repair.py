@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, Record, Sink
+from collect_node.plugin import Batch, Columns, Comparable, Permanent, Record, Repairable
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from plugins.diff.comparison import compare_batches, read_first_batch
 from plugins.diff.layout import RowLayout
@@ -16,7 +16,7 @@ from plugins.diff.results import RowDifference
 
 
 async def repair_rows(
-    sink: Sink[Any],
+    sink: Comparable,
     context: CopyContext,
     keys: Sequence[Sequence[Any]],
     read_source: Callable[[RowSelection], AsyncIterator[Batch]],
@@ -41,7 +41,7 @@ async def repair_rows(
 
     """
     copy, selection = await sink.describe_copy(context), RowSelection(keys=keys)
-    if copy.repair_obstacle:
+    if copy.repair_obstacle or not isinstance(sink, Repairable):
         raise Permanent(f"the sink cannot be repaired: {copy.repair_obstacle}", code="not-repairable")
     stored = [batch async for batch in sink.read_copy(context, selection)]
     rows = await _select_records(read_source(selection), copy, context.key, keys)

@@ -21,11 +21,14 @@ from collect_node.plugin import (
     Permanent,
     Position,
     PositionMoved,
+    Repairable,
+    RoutesChanges,
     RunSummary,
     Schema,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
     types,
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
@@ -54,12 +57,12 @@ OptionsT = TypeVar("OptionsT", bound=LakeSinkOptions)
 Result = TypeVar("Result")
 
 
-class LakeSink(Sink[OptionsT]):
+class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     """A subclass sets `table_class`. The node replaces `{stream}` in all options."""
 
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
-    typed = mirrors_changes = routes_changes = separates_sites = True
+    typed = mirrors_changes = separates_sites = True
     operational_options = STORE_ACCESS | {"compact_files", "retention_days"}
 
     def __init__(self) -> None:

@@ -85,7 +85,7 @@ class CollectionCopy:
     async def repair_documents(
         self, repair: Repair, encoded: Sequence[bytes], mark: Mapping[str, Any], session: "AsyncClientSession | None"
     ) -> bool:
-        """Do what `Sink.repair_copy` does. `encoded`: its rows. `mark`: the fields that a deletion sets instead."""
+        """See `Repairable.repair_copy`. `encoded`: its rows. `mark`: the fields that a deletion sets instead."""
         from pymongo import DeleteOne, ReplaceOne, UpdateOne
 
         writes: list[Any] = []

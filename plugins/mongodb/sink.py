@@ -28,6 +28,7 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Erasable,
     Erasure,
     Field,
     Permanent,
@@ -36,11 +37,13 @@ from collect_node.plugin import (
     PositionMoved,
     Record,
     RecordError,
+    Repairable,
     RunSummary,
     Schema,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
 )
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
@@ -104,7 +107,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
                 raise InvalidOption("types", f"{field}: {error}, {OBJECT_ID}") from None
 
 
-class MongoSink(Sink[MongoSinkOptions]):
+class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     operational_options = LOGIN | {"timeout"}

@@ -19,6 +19,7 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Erasable,
     Erasure,
     Permanent,
     PluginContext,
@@ -26,10 +27,12 @@ from collect_node.plugin import (
     PositionMoved,
     Record,
     RecordError,
+    RoutesChanges,
     RunSummary,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
 )
 from collect_node.plugin.context import SITE
 from collect_node.plugin.data import SinkContent
@@ -74,13 +77,13 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
             yield report_ignored("max_length", "on a hash or a list", "write to a stream")
 
 
-class RedisSink(Sink[RedisSinkOptions]):
+class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
     """Redis hashes, entries of a stream, or elements of a list."""
 
     operational_options = LOGIN | {"max_length"}
     defining_options = frozenset({"url", "hash", "list", "stream"})
     upserts_by_default = False  # a list and a stream cannot
-    routes_changes = separates_sites = True
+    separates_sites = True
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:

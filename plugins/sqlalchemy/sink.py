@@ -12,10 +12,12 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
+    Repairable,
     RunSummary,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
@@ -45,7 +47,7 @@ class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
         return find_ignored_deletes(self.on_delete, usage)
 
 
-class SqlAlchemySink(Sink[SqlAlchemySinkOptions]):
+class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
     """Tables of other SQL databases, through SQLAlchemy. Tested with Firebird."""
 
     modes = frozenset({"upsert", "append", "replace"})

@@ -23,6 +23,7 @@ from deltalake import DeltaTable
 from pymongo import MongoClient
 
 from collect_node import AsyncClient, Unconfirmed
+from collect_node.plugin import Comparable
 from collect_node.plugin.testing import FolderRoots, make_context
 from collect_node.schema.tasks import TERMINAL, Run
 from plugins.registry import Registry
@@ -199,6 +200,7 @@ async def compute_fingerprint(job: Job, target: Target, previous: str) -> str:
     plugin = Registry.from_entry_points().get_sink(target.sink["plugin"])
     options = msgspec.convert({name: value for name, value in target.sink.items() if name != "plugin"}, plugin.Options)
     sink = plugin()
+    assert isinstance(sink, Comparable)
     await sink.initialize(make_context(options, roots=FolderRoots(job.root)))
     try:
         return await sink.compute_fingerprint((await job.client.get_task(job.name)).id, previous)

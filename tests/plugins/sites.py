@@ -15,7 +15,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, Schema, Sink, SinkContext, build_schema
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Record,
+    RoutesChanges,
+    RunSummary,
+    Schema,
+    Sink,
+    SinkContext,
+    build_schema,
+)
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.spec.streams import fill_stream_name, has_placeholder
@@ -52,7 +62,7 @@ class Site:
         self._random, self._numbers = random.Random(f"{name} {mode}"), itertools.count(1)
 
     @contextlib.asynccontextmanager
-    async def open_sink(self) -> AsyncIterator[Sink[Any]]:
+    async def open_sink(self) -> AsyncIterator[Any]:
         plugin, table = self.destination.plugin, dict(self.destination.options)
         table |= {"on_delete": "delete"} if self.mode in ("sweep", "mirror", "keyless") else {}
 
@@ -63,7 +73,7 @@ class Site:
             return sink
 
         sink = None
-        if plugin.routes_changes and self.mode in _CHANGES:
+        if issubclass(plugin, RoutesChanges) and self.mode in _CHANGES:
             sink = await plugin.create_change_sink(create_sink, is_shared=not has_placeholder(table))
         sink = sink or await create_sink(None if self.mode in _CHANGES else self.stream)
         try:

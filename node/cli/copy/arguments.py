@@ -185,7 +185,7 @@ def _follow_source(task: Table, registry: Registry, *, keep_slot: bool) -> None:
     source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
     if source["plugin"] == "postgresql-changes":
         source["temporary_slot"] = not keep_slot
-    if registry.get_sink(sink["plugin"]).mirrors_changes:
+    if registry.get_sink_traits(sink).mirrors_changes:
         sink["on_delete"] = "delete"
     task["mode"] = "incremental"
 

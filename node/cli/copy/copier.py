@@ -471,8 +471,8 @@ class Copier:
     def _remove_unpublished_files(self) -> None:
         """Remove what a failed run has left in local folders. That also frees a disk that the run has filled."""
         for sink in self._list_sinks() if self._run else ():
-            if files.to_local_path(sink.table.get("path")):
-                plugin = self._registry.get_sink(str(sink.table["plugin"]))
+            if files.to_local_path(sink.table.get("path")) and self._registry.locate_output(sink.table):
+                plugin = self._registry.get_file_sink(str(sink.table["plugin"]))
                 with contextlib.suppress(OSError, CollectError):
                     plugin.discard_run(FolderRoots({files.HOST_ROOT: Path("/")}), str(sink.table["path"]), self._run)
         for folder, parent in self._new_folders.items():

@@ -146,7 +146,7 @@ class Follower(Copier):
     @property
     def _keeps_slot(self) -> bool:
         source = self._job.task.spec.source
-        has_slot = self._registry.get_source(source["plugin"]).format_release(source, "", "")
+        has_slot = self._registry.format_release(source)
         return bool(has_slot) and not self._has_temporary_slot
 
     async def _prepare_run(self) -> None:
@@ -167,7 +167,7 @@ class Follower(Copier):
 
     def _create_display(self) -> FollowDisplay:
         source = self._job.task.spec.source
-        format_drop = functools.partial(self._registry.get_source(source["plugin"]).format_release, source, "")
+        format_drop = functools.partial(self._registry.format_release, source, "")
         self._display = self._display or FollowDisplay(
             self._node,
             self._deliver_files if self._job.spool else lambda: None,

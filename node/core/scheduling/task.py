@@ -25,7 +25,7 @@ from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
 from node.spec.streams import list_all_transforms
-from plugins.upstream import BUFFER_PREFIX
+from plugins.site_buffer import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
@@ -427,7 +427,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
         return derive_sink_requirements(spec, roots, origin)
     transforms = list_all_transforms(spec)
     plugins = [f"source:{spec.source['plugin']}"]
-    plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if not sink["plugin"].startswith(BUFFER_PREFIX)]
+    plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
     plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     return TaskRequirements(

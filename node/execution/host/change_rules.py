@@ -6,13 +6,13 @@ import functools
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Effect, Sink
+from collect_node.plugin import Effect, Flushable, WritesFiles
 from collect_node.plugin.changes import ChangeContext, TableRules
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from plugins.registry import PluginRegistry
-from plugins.upstream import WRITES_FILES, parse_traits
+from plugins.site_buffer import BUFFER_SINK
 
 FILE_COMMIT_SECONDS = 5.0
 """The time between two commits of a history in files. Each writes a file for each table that has changed."""
@@ -21,8 +21,7 @@ FILE_COMMIT_SECONDS = 5.0
 def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
     """Return the spec in which each sink without a mode holds a mirror, if it can."""
     sinks = [
-        {"mode": "upsert", **table} if registry.get_sink(table["plugin"]).mirrors_changes else table
-        for table in spec.sink
+        {"mode": "upsert", **table} if registry.get_sink_traits(table).mirrors_changes else table for table in spec.sink
     ]
     return replace(spec, sink=sinks)
 
@@ -30,7 +29,7 @@ def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
 def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether all sinks follow the actions of a source that `captures_changes`."""
     return bool(spec.sink) and all(
-        table.get("mode") == "upsert" and registry.get_sink(table["plugin"]).mirrors_changes for table in spec.sink
+        table.get("mode") == "upsert" and registry.get_sink_traits(table).mirrors_changes for table in spec.sink
     )
 
 
@@ -38,11 +37,7 @@ def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegis
     """Return the options of a sink, with a subfolder for each table if it needs one."""
     if spec.combine_streams or streams.get_stream_label(spec.source, registry.get_source(spec.source["plugin"])):
         return table
-    return streams.add_subfolder(table, registry.get_sink(table["plugin"]))
-
-
-def _writes_files(table: PluginTable, registry: PluginRegistry) -> bool:
-    return registry.get_sink(table["plugin"]).locate_output(str(table.get("path"))) is not None
+    return streams.add_subfolder(table, registry)
 
 
 def format_owner(task: str, created_ms: int | None) -> str:
@@ -52,12 +47,14 @@ def format_owner(task: str, created_ms: int | None) -> str:
 
 def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> ChangeContext:
     """Tell the source what the task wants of it."""
-    sinks, mirrors = [registry.get_sink(table["plugin"]) for table in spec.sink], holds_mirror(spec, registry)
-    flushes = mirrors and all(sink.flush is not Sink.flush for sink in sinks)
+    sinks = [registry.get_sink_traits(table) for table in spec.sink]
+    mirrors = holds_mirror(spec, registry)
+    flushes = mirrors and all(sink.has(Flushable) for sink in sinks)
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
-    files = [locate_change_sink(spec, table, registry) for table in spec.sink if _writes_files(table, registry)]
-    sends_files = any(WRITES_FILES in parse_traits(table["plugin"]) for table in spec.sink)  # in the main mesh
-    keeps_files = bool(files or sends_files) and not spec.expect.consumed
+    file_sinks = [table for table, sink in zip(spec.sink, sinks, strict=True) if sink.has(WritesFiles)]
+    files = [locate_change_sink(spec, table, registry) for table in file_sinks]
+    sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)  # they are written in the main mesh
+    keeps_files = bool(files) and not spec.expect.consumed
 
     @functools.cache
     def get_rules(name: str) -> TableRules:

@@ -21,13 +21,16 @@ from collect_node.plugin import (
     PluginContext,
     Position,
     Retryable,
+    RoutesChanges,
     RunSummary,
     Schema,
     ShardPlan,
     Sink,
     SinkContext,
+    SinkTraits,
     Source,
     Transform,
+    Verifiable,
 )
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
@@ -71,7 +74,7 @@ from plugins.option_decoding import (
     resolve_options,
 )
 from plugins.registry import PluginRegistry
-from plugins.upstream import BUFFER_PREFIX
+from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
 
 _Secret = tuple[str, tuple[str, ...] | None]
@@ -264,6 +267,9 @@ class JobPlugins:
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
 
+    def get_sink_traits(self, index: int) -> SinkTraits:
+        return self.registry.get_sink_traits(self.spec.sink[index])
+
     def is_sink_remote(self, index: int) -> bool:
         return any(self.job.sink_nodes[index : index + 1])
 
@@ -279,9 +285,9 @@ class JobPlugins:
         plugin_class = self.registry.get_sink(str(table["plugin"]))
         if table["plugin"] == "sql" and (self.source == "sql" or self.captures_changes):
             await self._refuse_own_tables(table)
-        if plugin_class.routes_changes and self.follows_log:
+        if issubclass(plugin_class, RoutesChanges) and self.follows_log:
             table = locate_change_sink(self.spec, table, self.registry)
-            sink = await plugin_class.create_change_sink(
+            sink: Sink | None = await plugin_class.create_change_sink(
                 lambda name: self._initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
             )
             if sink is not None:
@@ -292,7 +298,7 @@ class JobPlugins:
         """Describe what a destination holds, without changing it."""
         sink = await self.create_sink(index)
         try:
-            return await sink.read_content(self.job.key.task)
+            return await sink.read_content(self.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
         finally:
             await sink.shutdown()
 
@@ -322,7 +328,7 @@ class JobPlugins:
     @property
     def writes_to_buffer(self) -> bool:
         """Whether the main mesh has assigned the task to this site."""
-        return any(table["plugin"].startswith(BUFFER_PREFIX) for table in self.spec.sink)
+        return any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
 
     @property
     def follows_log(self) -> bool:
@@ -392,7 +398,7 @@ class JobPlugins:
     def can_discard_run(self) -> bool:
         """Whether a new run can take the place of an unpublished one without storing a record twice."""
         return all(
-            table.get("mode") == "upsert" or self.registry.get_sink(str(table["plugin"])).stages_runs
+            table.get("mode") == "upsert" or self.registry.get_sink_traits(table).stages_runs
             for table in self.spec.sink
         )
 
@@ -419,7 +425,7 @@ class JobPlugins:
     def build_request(self) -> CollectRequest:
         job, keyed, section = self.job, has_keys_in_all_sinks(self.spec), self.spec.incremental
         lag = 0 if keyed or section is None else float(section.lag or 0)
-        sinks = [self._host.registry.get_sink(str(table["plugin"])) for table in self.spec.sink]
+        sinks = [self.registry.get_sink_traits(table) for table in self.spec.sink]
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -467,7 +473,7 @@ class JobPlugins:
     def accepts_columns(self) -> bool:
         """Whether all transforms and sinks take columns and typed values."""
         registry = self._host.registry
-        return all(registry.get_sink(str(table["plugin"])).typed for table in self.spec.sink) and all(
+        return all(registry.get_sink_traits(table).typed for table in self.spec.sink) and all(
             registry.get_transform(str(table["plugin"])).typed for table in list_all_transforms(self.spec)
         )
 
@@ -532,7 +538,7 @@ class JobPlugins:
 
     def _choose_default_mode(self, index: int) -> str:
         """A full refresh of an incremental task replaces too, but later runs will append to its rows."""
-        modes = self._host.registry.get_sink(str(self.spec.sink[index]["plugin"])).modes
+        modes = self.get_sink_traits(index).modes
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Sink, Source
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Source, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins, PluginHost
@@ -80,7 +80,7 @@ class BundleRun:
         self._run_summary = plugins.build_summary(0, ("0",), 0)
         self._committed = _EMPTY_BATCH
         self._turn_started = self._host.monotonic()
-        self._replaces_rows = replaces_rows(plugins, 0) and self._sink_class.read_content is not Sink.read_content
+        self._replaces_rows = replaces_rows(plugins, 0) and plugins.get_sink_traits(0).has(Verifiable)
         self._done = defaultdict[tuple[int, int], list[JobKey]](list)
         self._left: list[JobKey] = []
 
@@ -148,7 +148,7 @@ class BundleRun:
         sink = self._sink_class()
         await sink.initialize(self._sink_setup)
         try:
-            if sink.verifiable:
+            if isinstance(sink, Verifiable):
                 await verify_sink(self.plugins, 0, sink, task=task)
             if (await sink.open(replace(self._sink_context, task=task, stream=stream))).position is not None:
                 return False

@@ -6,7 +6,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Columns, Permanent, Range, Record, Schema, Sink, Source, Stream
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    Columns,
+    Comparable,
+    Permanent,
+    Range,
+    ReadsByKey,
+    ReadsRows,
+    Record,
+    Schema,
+    Source,
+    Stream,
+)
 from collect_node.plugin.changes import CHANGE
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.types import INTEGER_RANGES, NULL
@@ -15,6 +28,8 @@ from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.jobs.diff_subject import Subject
 from node.execution.pipeline.change_transforms import create_transforms
 from node.spec import streams
+from node.spec.companions import explain_incomparable_sink
+from plugins.capabilities import require_capability
 
 _RUN_VALUES = ("{load_time}", "{run}")
 """The values of the transform `fields` that differ from run to run."""
@@ -32,7 +47,7 @@ class StreamRows:
     """
 
     source: Source[Any]
-    sink: Sink[Any]
+    sink: Comparable
     context: CopyContext
     copy: StoredCopy
 
@@ -67,8 +82,12 @@ class StreamRows:
         stack.push_async_callback(self.source.shutdown)
         await self._transforms.open()
         await self._choose_key()
-        self.step, self.sink = self._sink_step, await plugins.create_sink(self._index)
-        stack.push_async_callback(self.sink.shutdown)
+        self.step = self._sink_step
+        if obstacle := explain_incomparable_sink(table, plugins.registry, changes=plugins.captures_changes):
+            raise Permanent(obstacle, code="not-comparable")
+        sink = await plugins.create_sink(self._index)
+        stack.push_async_callback(sink.shutdown)
+        self.sink = require_capability(sink, Comparable)
         mode = table.get("mode") or ("replace" if plugins.job.mode == "full" else "append")
         self.context = CopyContext(
             task=plugins.key.task, stream=plugins.stream or self._name, key=self.key, mode=mode,
@@ -91,27 +110,26 @@ class StreamRows:
             own = plugins.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if {*own} in ({*traced}, set()) else own
-        is_indexed = type(self.source).split_rows is not Source.split_rows
-        self.seeks = bool(traced) and self.key == traced and self._reads_rows and is_indexed
+        self.seeks = bool(traced) and self.key == traced and isinstance(self._reader, ReadsByKey)
         field = described.schema.index_fields().get(described.schema.key[0]) if self.seeks else None
         if field is not None and field.type.kind in INTEGER_RANGES:  # unless a transform casts it to text
             verbatim = {name for plugin, options in self._steps for name in plugin.list_verbatim_fields(options)}
             self._is_ordered_by_integer = verbatim.isdisjoint((traced[0], described.schema.key[0]))
 
     @property
-    def _reads_rows(self) -> bool:
-        return type(self.source).read_rows is not Source.read_rows and self.plugins.job.mode != "range"
+    def _reader(self) -> ReadsRows | None:
+        """The source, if the comparison can read it without `plan` and `collect`."""
+        return self.source if isinstance(self.source, ReadsRows) and self.plugins.job.mode != "range" else None
 
     @property
-    def _counts_in_server(self) -> bool:
-        """A transform may drop or add rows, so they must then be read."""
-        can_count = type(self.source).count_rows is not Source.count_rows
-        return can_count and self._reads_rows and not self._steps
+    def _counter(self) -> ReadsByKey | None:
+        """The source, if its server can count the rows. A transform may drop or add rows, so they must then be read."""
+        return self._reader if isinstance(self._reader, ReadsByKey) and not self._steps else None
 
     async def count_sides(self, part: RowSelection) -> tuple[int, int]:
         """Count the rows of the source and of the copy, in their servers if possible."""
         self.step = self._source_step
-        source = await self.source.count_rows(self._name) if self._counts_in_server else None
+        source = await self._counter.count_rows(self._name) if self._counter else None
         self.step = self._sink_step
         stored = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
         self.step = ""
@@ -123,10 +141,10 @@ class StreamRows:
 
     async def split_key(self, count: int) -> list[int]:
         """Return the values of the key at which the stream can be cut into about this many shards."""
-        is_counted = self._subject.comparison.quick and self._counts_in_server
+        is_counted = self._subject.comparison.quick and self._counter is not None
         if is_counted or not (self._is_ordered_by_integer and self.copy.seeks):
             return []
-        return await self.source.split_rows(self._name, count)
+        return await require_capability(self.source, ReadsByKey).split_rows(self._name, count)
 
     async def read_source(
         self, selection: RowSelection, keeps: Callable[[Record], bool] | None = None
@@ -162,7 +180,7 @@ class StreamRows:
             context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
             context = context if self.plugins.needs_rate_limit else replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)
-        reader = self.source.read_rows(self._name, selection, context) if self._reads_rows else self._collect(context)
+        reader = self._reader.read_rows(self._name, selection, context) if self._reader else self._collect(context)
         try:
             async with contextlib.aclosing(reader) as batches:
                 async for batch in batches:

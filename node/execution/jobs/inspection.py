@@ -5,7 +5,7 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Source
+from collect_node.plugin import FollowsLog, Permanent, Source, Verifiable
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.loop import JobControl
@@ -14,6 +14,7 @@ from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, is_copy_edited, keeps_deleted_rows
 from node.spec.streams import fill_stream_name, has_placeholder
+from plugins.capabilities import require_capability
 from state.facts import StreamPlan
 
 
@@ -95,7 +96,7 @@ class TaskInspector:
         plugins, source = self._plugins, await self._plugins.create_source()
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
         try:
-            preview = await source.preview_changes(changes)
+            preview = await require_capability(source, FollowsLog).preview_changes(changes)
         finally:
             await source.shutdown()
         shared, streams = await self._inspect_sink(plugins, 0), []
@@ -131,14 +132,14 @@ class TaskInspector:
         self.step = f"sink {table['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
-            content = await sink.read_content(task)
+            content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             identity = decode_identity(content.history.identity)
             is_edited = bool(plugins.job.notes.get("compare")) and await is_copy_edited(sink, task, content, identity)
-            if content.is_foreign and self._plugins.job.notes.get("take_over"):
+            if isinstance(sink, Verifiable) and content.is_foreign and self._plugins.job.notes.get("take_over"):
                 await sink.take_over(task)
-            if self._plugins.job.notes.get("discard"):
+            if isinstance(sink, Verifiable) and self._plugins.job.notes.get("discard"):
                 await sink.discard_unpublished(task)
-        modes = plugins.registry.get_sink(str(table["plugin"])).modes
+        modes = plugins.get_sink_traits(index).modes
         return InspectedSink(
             table=table,
             content=content,

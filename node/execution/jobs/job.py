@@ -18,12 +18,15 @@ import msgspec
 
 from collect_node.plugin import (
     CollectError,
+    Erasable,
     Erasure,
+    FollowsLog,
     Permanent,
     RecordError,
     Retryable,
     Sink,
     Source,
+    Verifiable,
 )
 from node.core.protocol.jobs import (
     FixedPlan,
@@ -50,8 +53,9 @@ from node.execution.pipeline.sink_check import ShardsLost, SinkConflict, require
 from node.remote.buffer_sink import BufferSink
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
+from plugins.capabilities import require_capability
 from plugins.registry import format_plugin_error
-from plugins.upstream import BUFFER_PREFIX
+from plugins.site_buffer import BUFFER_SINK
 from state.facts import merge_schema_changes
 
 MAX_MESSAGE_LENGTH = 1000
@@ -236,9 +240,10 @@ class JobRun:
     async def _handle_slot(self) -> dict[str, Any]:
         source = await self.plugins.create_source()
         try:
+            log = require_capability(source, FollowsLog)
             if "retention" in self.job.notes:
-                return {"state": "done", "notes": {"retention": await source.measure_retention()}}
-            handle = source.release if self.job.key.kind == "release" else source.measure_slot
+                return {"state": "done", "notes": {"retention": await log.measure_retention()}}
+            handle = log.release if self.job.key.kind == "release" else log.measure_slot
             size = await handle(self.job.notes["owner"], self.job.notes["slot"])
         finally:
             await source.shutdown()
@@ -254,8 +259,9 @@ class JobRun:
         sink = await self.plugins.create_sink(index)
         try:
             erasure = msgspec.convert(self.job.notes["erasure"], Erasure)
-            records = int(await sink.erase_records(erasure))
-            remains = await sink.find_remains(erasure) if erasure.values else []
+            erasable = require_capability(sink, Erasable)
+            records = int(await erasable.erase_records(erasure))
+            remains = await erasable.find_remains(erasure) if erasure.values else []
             return {"records": records, "remains": remains}
         finally:
             await sink.shutdown()
@@ -339,7 +345,7 @@ class JobRun:
             self._step = f"sink {sink_spec['plugin']}"
             sink = await self.plugins.create_sink(index)
             self._sinks += (sink,)
-            if sink.verifiable:
+            if isinstance(sink, Verifiable):
                 await verify_sink(self.plugins, index, sink)
                 await require_shards(self.plugins, index, sink, self._digest_positions())
             elif isinstance(sink, BufferSink):
@@ -430,7 +436,7 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     An exception that is not a CollectError may be temporary, so it is retryable.
     """
     reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
-    step = "buffer" if step.startswith(f"sink {BUFFER_PREFIX}") else step
+    step = "buffer" if step.startswith(f"sink {BUFFER_SINK}") else step
     text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
     match error:

@@ -29,6 +29,7 @@ from collect_node.plugin import (
     Since,
     Sink,
     Source,
+    Verifiable,
 )
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
@@ -41,6 +42,7 @@ from node.execution.pipeline.shared_names import bind_sampled_names, bind_shared
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
+from plugins.capabilities import HasReferences
 from plugins.option_decoding import find_nearest_name
 from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key
 
@@ -174,13 +176,11 @@ class RunPlanner:
         if not plugins.job.generation or plugins.job.stream_states.keys() - {""}:
             return
         for index, table in enumerate(plugins.spec.sink):
-            if isinstance(path := table.get("path"), str) and plugins.registry.get_sink(table["plugin"]).locate_output(
-                path
-            ):
-                with contextlib.suppress(CollectError, NotImplementedError):  # the streams report it
+            if plugins.registry.locate_output(table):
+                with contextlib.suppress(CollectError):  # the streams report it
                     async with contextlib.AsyncExitStack() as stack:
                         stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
-                        if (await sink.read_history(plugins.job.key.task)).run:
+                        if isinstance(sink, Verifiable) and (await sink.read_history(plugins.job.key.task)).run:
                             self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
                             await plugins.raise_alert(self._warnings[-1])
 
@@ -248,9 +248,9 @@ class RunPlanner:
         self.step = f"sink {plugins.spec.sink[index]['plugin']}"
         sink = await plugins.create_sink(index)
         try:
-            if sink.verifiable:
+            if isinstance(sink, Verifiable):
                 await verify_sink(plugins, index, sink)
-            if plugins.stream_name:
+            if plugins.stream_name and isinstance(sink, HasReferences):
                 place, parents = await sink.find_references(plugins.job.key.task)
                 self._references[index, place] = plugins.stream_name, parents
             yield sink

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Source, Stream
+from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Source, Stream
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
@@ -17,6 +17,7 @@ from node.core.protocol.jobs import Job, JobKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import build_probe_table
+from plugins.capabilities import require_capability
 from plugins.row_security import HIDDEN_ROWS
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
                     replace(plugins.job, spec=msgspec.json.encode(spec))
                 ).create_source()
                 stack.push_async_callback(source.shutdown)
-                await source.preview_changes(ChangeContext())
+                await require_capability(source, FollowsLog).preview_changes(ChangeContext())
                 return f"its changes can be followed with {plugin}"
     return ""
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Checkpoint,
     Effect,
+    Flushable,
     Permanent,
     Position,
     PositionMoved,
@@ -22,6 +23,7 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
 )
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
@@ -184,12 +186,12 @@ class _ReceivedRun:
         plugin, spec = await self._plugins.create_sink(0), self._plugins.spec
         self._sink = ShardSink(plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None)
         self._sink.after_reject = self._pacer.end_step
-        if plugin.verifiable:
+        if isinstance(plugin, Verifiable):
             await self._check_history(plugin)
         elif not self._begin.only_checks:
             await self._check_position(plugin)
 
-    async def _check_history(self, plugin: Sink) -> None:
+    async def _check_history(self, plugin: Verifiable) -> None:
         begin, run, this = self._begin, self._run, (self._run.generation, self._run.number)
         history = await plugin.read_history(self._context.task)
         identity = msgspec.json.decode(history.identity or "{}", type=SiteIdentity)
@@ -207,20 +209,20 @@ class _ReceivedRun:
             self._session.send(wire.Mismatch(head, is_published, *newest, identity.after, identity.sequence))
             raise _SessionEnded
         self._head = head
-        hides_commits = plugin.stages_runs and run.mode != "upsert" and not run.changes
+        hides_commits = self._plugins.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
         if identity.run != this:
             self._identity = SiteIdentity(this, (head.generation, head.run), begin.after, history.run, head.sequence)
             await self._check_published(plugin, history)
 
-    async def _find_head(self, plugin: Sink, runs: list[tuple[int, int]]) -> wire.Head:
+    async def _find_head(self, plugin: Verifiable, runs: list[tuple[int, int]]) -> wire.Head:
         for generation, number in sorted({run for run in runs if run[1]}, reverse=True):
             context = replace(self._context, generation=generation, run=_format_run(number))
             if head := _decode_head((await plugin.verify_shards(context, [_SHARD], discard=False)).get(_SHARD)):
                 return head
         return wire.Head()
 
-    async def _check_published(self, plugin: Sink, history: SinkHistory) -> None:
+    async def _check_published(self, plugin: Verifiable, history: SinkHistory) -> None:
         if self._run.task_mode != "full" and history.run and history.generation == self._run.generation:
             accepts = self._begin.accepts or self._context.consumed
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
@@ -247,11 +249,11 @@ class _ReceivedRun:
             this = self._run.generation, self._run.number
             if self._is_closed_for_commits:
                 self._end_with_mismatch(self._head, is_published=True, newest=this)
-            if self._identity is not None:
+            if self._identity is not None and isinstance(self._sink.plugin, Verifiable):
                 await self._sink.plugin.write_identity(self._context.task, msgspec.json.encode(self._identity).decode())
             self._sink.position, self._is_open = (await self._sink.plugin.open(self._context)).position, True
             stored = _decode_head(self._sink.position)
-            if stored is not None and self._sink.plugin.verifiable and stored.id != self._head.id:
+            if stored is not None and isinstance(self._sink.plugin, Verifiable) and stored.id != self._head.id:
                 raise PositionMoved(None)
         return self._sink
 
@@ -276,7 +278,7 @@ class _ReceivedRun:
             batch = to_json_batch(batch, self._plugins.count_changed_values)
         self._records += await sink.write(batch, self._letters)
         await self._pacer.end_step()
-        if continues and self._run.mode == "upsert" and type(sink.plugin).flush is not Sink.flush:
+        if continues and self._run.mode == "upsert" and isinstance(sink.plugin, Flushable):
             return sink.plugin.needs_commit or self._weight > MAX_UNCOMMITTED_WEIGHT // 2
         if self._weight > MAX_UNCOMMITTED_WEIGHT:
             remedy = "lower limits.batch_bytes, and run the task with --full-refresh for this site"
@@ -329,7 +331,7 @@ class _ReceivedRun:
 
     async def publish(self, publish: wire.Publish) -> None:
         assert self._sink is not None
-        if self._sink.plugin.verifiable and not 0 < self._head.run == self._run.number:
+        if isinstance(self._sink.plugin, Verifiable) and not 0 < self._head.run == self._run.number:
             raise Permanent("a run must have a commit before it is published", code="malformed")
         await self.close()
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)

@@ -1,5 +1,6 @@
 """Decides whether the repair of a stream could destroy data, so that the user must confirm it."""
 
+from collect_node.plugin import Verifiable
 from collect_node.schema.diff import StreamDiff
 from collect_node.schema.losses import Loss
 from node.execution.host.plugin_calls import ComparedTask
@@ -22,7 +23,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
         table.get("table") or table.get("collection") or table.get("path") or table["plugin"]
     )
     identity = None
-    if plugins.registry.get_sink(str(table["plugin"])).verifiable:
+    if plugins.get_sink_traits(differences.sink).has(Verifiable):
         identity = decode_identity((await plugins.read_sink_content(differences.sink)).history.identity)
         if effect := _explain_foreign_copy(plugins, task, identity):
             return Loss(

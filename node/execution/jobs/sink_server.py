@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, PositionMoved, Record, RecordError, RecordsRefused, Sink
+from collect_node.plugin import Batch, Comparable, PositionMoved, Record, RecordError, RecordsRefused, Sink, SinkTraits
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -24,7 +24,6 @@ from node.remote.sink_calls import (
     SinkFailure,
     SinkReply,
     SinkRequest,
-    SinkState,
     encode_value,
 )
 from node.remote.streams import FrameReader, SessionEnd
@@ -78,9 +77,7 @@ class SinkServer:
             reply = SinkReply(refused=self._locate_records(errors, request.number, batch.records if batch else ()))
         except Exception as error:  # noqa: BLE001 -- the caller reports it
             reply = SinkReply(failure=msgspec.convert(self._describe_error(error), SinkFailure))
-        if (sink := self._sink) is not None:
-            is_full = self._is_open and sink.needs_commit
-            reply.state = SinkState(sink.typed, sink.effect, sink.verifiable, sink.refuses_at_commit, bool(is_full))
+        reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.take_notices()
         return reply
 
@@ -89,6 +86,8 @@ class SinkServer:
         match request.method:
             case sink_calls.CREATE:
                 self._sink = await self._plugins.create_sink(given["index"])
+                # A sink that routes changes is as typed as the sinks of its tables.
+                result = replace(SinkTraits.from_class(type(self._sink)), typed=self._sink.typed)
             case sink_calls.NEXT_BATCH:
                 if (rows := await anext(self._readings[given["reading"]], None)) is not None:
                     return SinkReply(batch=SentBatch.from_batch(rows))
@@ -107,13 +106,14 @@ class SinkServer:
         method, sink = request.method, self._sink
         assert sink is not None
         if method == "read_copy":
+            assert isinstance(sink, Comparable)
             self._readings[request.number] = sink.read_copy(arguments["copy"], arguments["selection"])
             return request.number
         if method == "repair_copy":
             arguments["repair"] = replace(arguments["repair"], rows=batch)
         elif batch is not None:
             arguments["batch"] = batch
-        bound = inspect.signature(getattr(Sink, method)).bind(sink, **arguments)
+        bound = inspect.signature(sink_calls.FORWARDED_METHODS[method]).bind(sink, **arguments)
         result = await operator.methodcaller(method, *bound.args[1:], **bound.kwargs)(sink)
         self._is_open |= method == "open"
         if method == "write" and batch is not None and sink.refuses_at_commit:

@@ -12,6 +12,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import VARIABLE_PREFIX, mask_secrets
 from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql_sinks
 from plugins.bridges.step import ProgramStep
+from plugins.capabilities import RunsSql, require_capability
 
 MAX_SHOWN_OUTPUT = 850
 """Characters of a program's output in an error. The whole error has at most `job.MAX_MESSAGE_LENGTH`."""
@@ -52,7 +53,7 @@ class StepRunner:
         sink = await plugins.create_sink(index)
         try:
             async with asyncio.timeout(step.timeout):
-                await sink.execute_sql(step.sql or "", step.timeout)
+                await require_capability(sink, RunsSql).execute_sql(step.sql or "", step.timeout)
         except Permanent as error:
             if error.code == "source-missing":  # a table that the step names, not the source of the task
                 error.code = "query"

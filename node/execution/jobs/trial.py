@@ -8,7 +8,18 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectContext, Field, Permanent, Range, Record, Schema, ShardPlan, Since, Source
+from collect_node.plugin import (
+    CollectContext,
+    Field,
+    FollowsLog,
+    Permanent,
+    Range,
+    Record,
+    Schema,
+    ShardPlan,
+    Since,
+    Source,
+)
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.values import infer_type
@@ -33,6 +44,7 @@ from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.shared_names import bind_shared_names
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.effective import compute_lower_bound
+from plugins.capabilities import require_capability
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
@@ -130,7 +142,8 @@ async def _sample_streams(
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
     """Sample a source that `captures_changes`. Its `collect` would create objects on the server, such as a slot."""
     changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
-    preview, modes = await source.preview_changes(changes), ["upsert" if changes.mirrors else "append"]
+    preview = await require_capability(source, FollowsLog).preview_changes(changes)
+    modes = ["upsert" if changes.mirrors else "append"]
     find_unmatched_patterns(plugins, [*preview.keys])
     await bind_shared_names(plugins, [*preview.keys])
     result.shards, result.warnings = 1, preview.warnings
@@ -227,7 +240,10 @@ async def _fill_sample(
             is_preview=True,
         )
         async with contextlib.AsyncExitStack() as stack:
-            batches = source.preview_table(result.stream, context) if changes else source.collect(context)
+            if changes and isinstance(source, FollowsLog):
+                batches = source.preview_table(result.stream, context)
+            else:
+                batches = source.collect(context)
             stack.push_async_callback(close_stream, batches)
             async for batch in batches:
                 check_batch_type(batch)

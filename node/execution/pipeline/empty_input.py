@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Permanent, Record, Rejected, Sink
+from collect_node.plugin import Batch, Permanent, Record, Rejected, Verifiable
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
@@ -83,12 +83,12 @@ async def refuse_empty_result(plugins: JobPlugins, counts: JobCounts) -> None:
 async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     job = plugins.job
     table = plugins.spec.sink[index]
-    sink = plugins.registry.get_sink(str(table["plugin"]))
+    sink = plugins.get_sink_traits(index)
     replaces = replaces_rows(plugins, index)
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
     if "replace" not in sink.modes or plugins.captures_changes or not (replaces or begins_generation):
         return False
-    if sink.read_content is Sink.read_content or has_placeholder(table):  # it cannot be asked, as at a site
+    if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
         # A site that was installed again has no history, and is told to take over what the main mesh has.
         return job.had_records or bool(plugins.writes_to_buffer and job.past and job.past.accept_sink)
     content = await plugins.read_sink_content(index)
@@ -98,7 +98,7 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
 def replaces_rows(plugins: JobPlugins, index: int) -> bool:
     """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
     table = plugins.spec.sink[index]
-    if not plugins.job.replaces or "replace" not in plugins.registry.get_sink(str(table["plugin"])).modes:
+    if not plugins.job.replaces or "replace" not in plugins.get_sink_traits(index).modes:
         return False
     return plugins.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
 

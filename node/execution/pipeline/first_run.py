@@ -1,6 +1,6 @@
 """Lets a sink store the first run of a small task in one step, without opening it, checking it or publishing it.
 
-The batches wait in memory until the source has ended. If they are few, the sink gets them in `Sink.commit_first_run`.
+The batches wait in memory until the source has ended. If they are few, the sink gets them in `commit_first_run`.
 If there are too many, if a commit is due, or if the sink declines, it is checked and opened after all, and gets the
 batches as usual. So the source is read only once.
 
@@ -27,6 +27,7 @@ from node.execution.host.records import to_json_batch
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import build_identity, encode_identity
 from node.execution.pipeline.sinks import ShardSinks
+from plugins.capabilities import CommitsFirstRun, require_capability
 
 MAX_RECORDS, MAX_BYTES, MAX_BATCHES = 1000, 1 << 20, 20
 """The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
@@ -45,7 +46,7 @@ def may_commit_first_run(plugins: JobPlugins) -> bool:
         return False
     sink, source = plugins.registry.get_sink(str(spec.sink[0]["plugin"])), plugins.registry.get_source(plugins.source)
     rereadable = source.replayable and source.acknowledge is Source.acknowledge
-    return rereadable and spec.sink[0].get("mode") in sink.first_run_modes
+    return rereadable and issubclass(sink, CommitsFirstRun) and spec.sink[0].get("mode") in sink.first_run_modes
 
 
 def is_small_first_run(plugins: JobPlugins, source: Source) -> bool:
@@ -140,7 +141,7 @@ class DeferredSinks(ShardSinks):
             position=position,
             plan=self._plan,
         )
-        return await sink.plugin.commit_first_run(run)
+        return await require_capability(sink.plugin, CommitsFirstRun).commit_first_run(run)
 
     async def _open_late(self) -> None:
         """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""

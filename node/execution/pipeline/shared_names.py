@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Schema, ShardPlan, Source
+from collect_node.plugin import Batch, CollectContext, CollectRequest, FollowsLog, Permanent, Schema, ShardPlan, Source
 from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.spec import PluginTable
 from node.execution.host.binding import SINK, FieldUse, explain_missing_field, has_match, suggest_name
@@ -56,7 +56,7 @@ class _NameSearch:
     async def list_tables(self) -> list[str]:
         if self._tables is None:
             source = await self._open_source()
-            if source.captures_changes:
+            if isinstance(source, FollowsLog):
                 self._tables = [*(await source.preview_changes(self._build_change_context())).keys]
             else:
                 self._tables = await source.list_streams()
@@ -164,7 +164,7 @@ class _NameSearch:
         """Return the schema of a table if that is enough, or else its first records. None: it has neither."""
         await self.list_tables()
         source = await self._open_source()
-        if source.captures_changes:
+        if isinstance(source, FollowsLog):
             request = self._plugins.build_request()
             context = CollectContext(
                 request=request, shard=ShardPlan(key="0"), changes=self._build_change_context(), is_preview=True

@@ -2,7 +2,7 @@
 
 The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
 run therefore compares them twice: before it stores anything, and again before it is published. `find_sink_conflict`
-makes the decision. Sinks only report facts, and only if they are `verifiable`.
+makes the decision. Sinks only report facts, and only if they are `Verifiable`.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
@@ -21,7 +21,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
+from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
@@ -43,7 +43,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
     `keeps_rows`: see `keeps_deleted_rows`. `transforms`: see `hash_transforms`.
-    `fingerprint`, `fingerprinted`: what `Sink.compute_fingerprint` returned after the run with this generation and id.
+    `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     """
 
     created_ms: Millis
@@ -207,7 +207,7 @@ def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFact
     )
 
 
-async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str = "") -> None:
+async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task: str = "") -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
     `task`: the id of a member of a bundle.
@@ -234,7 +234,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
         )
 
 
-async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Sink, task: str, past: TaskPast) -> SinkFacts:
+async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, task: str, past: TaskPast) -> SinkFacts:
     job, spec = plugins.job, plugins.spec
     history = await sink.read_history(task)
     identity = decode_identity(history.identity)
@@ -281,7 +281,7 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
     A copy that keeps rows needs none, because starting it over always needs a confirmation. Steps may change the rows.
     """
     job = plugins.job
-    if job.past is None or not sink.verifiable or plugins.spec.steps or keeps_deleted_rows(plugins, index):
+    if job.past is None or not isinstance(sink, Verifiable) or plugins.spec.steps or keeps_deleted_rows(plugins, index):
         return
     if plugins.spec.mode == "full" and (fingerprint := await read_fingerprint(sink, job.key.task, "")):
         identity = build_identity(plugins, index, job.past)
@@ -299,7 +299,9 @@ async def is_copy_edited(sink: Sink, task: str, content: SinkContent, identity: 
 
 
 async def read_fingerprint(sink: Sink, task: str, previous: str) -> str:
-    """Call `Sink.compute_fingerprint`. A user who may write to a destination, but not read it, gets none."""
+    """Call `compute_fingerprint`. A user who may write to a destination, but not read it, gets none."""
+    if not isinstance(sink, Comparable):
+        return ""
     try:
         return await sink.compute_fingerprint(task, previous)
     except Permanent as error:
@@ -339,7 +341,7 @@ def decode_identity(text: str) -> TaskIdentity | None:
     return identity
 
 
-async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: Mapping[str, int]) -> None:
+async def require_shards(plugins: JobPlugins, index: int, sink: Verifiable, reported: Mapping[str, int]) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
     `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.

@@ -19,11 +19,12 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Checkpoint, Position, RecordError, RecordsRefused, Sink
+from collect_node.plugin import Batch, Checkpoint, Flushable, Position, RecordError, RecordsRefused, Sink, Verifiable
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
+from plugins.capabilities import AcceptsStructs, CommitsAndPublishes, require_capability
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +61,7 @@ class ShardSink:
         """
         try:
             if to is None:
-                await self.plugin.flush(self.position)
+                await require_capability(self.plugin, Flushable).flush(self.position)
             elif not is_same_position(self.position, to.position):
                 await self.plugin.commit(self.position, to)
         except RecordsRefused as refused:
@@ -134,7 +135,7 @@ class ShardSinks:
     async def _open_sink(self, index: int) -> None:
         sink = self._sinks[index]
         self.step = sink.step
-        if sink.plugin.verifiable:
+        if isinstance(sink.plugin, Verifiable):
             await verify_sink(self._plugins, index, sink.plugin)
         self.opened_at = await sink.plugin.open(self._plugins.build_sink_context(index))
         sink.position = self.opened_at.position
@@ -147,10 +148,10 @@ class ShardSinks:
         plugins, (sink, *others) = self._plugins, self._sinks
         if others or not records or sink.position is not None or plugins.job.key.kind != "solo":
             return
-        if type(sink.plugin).commit_and_publish is Sink.commit_and_publish or plugins.job.letters:
+        if not isinstance(sink.plugin, CommitsAndPublishes) or plugins.job.letters:
             return
         self.step = sink.step
-        if sink.plugin.verifiable:  # as before any publish
+        if isinstance(sink.plugin, Verifiable):  # as before any publish
             await verify_sink(plugins, 0, sink.plugin)
         if plugins.replayable and await sink.plugin.commit_and_publish(to, plugins.build_summary(0, ("0",), records)):
             sink.position, self.published = to.position, True
@@ -199,7 +200,7 @@ class ShardSinks:
     @property
     def accepts_structs(self) -> bool:
         """All sinks take structs in place of dicts."""
-        return all(sink.plugin.accepts_structs for sink in self._sinks)
+        return all(isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs for sink in self._sinks)
 
     @property
     def all_aligned(self) -> bool:

@@ -86,7 +86,7 @@ class ChangeWatcher:
             await asyncio.sleep(MEASURE_SECONDS)
             for task in self._list_tasks():
                 table, owner = task.effective.spec.source, format_owner(str(task.id), task.group.created_ms)
-                if table.get("temporary_slot") or not self._find_source(task).format_release(table, owner, ""):
+                if table.get("temporary_slot") or not self._host.registry.format_release(table, owner):
                     continue
                 slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""
                 with contextlib.suppress(NoAnswer, Refused):  # the source is down; the lag in seconds grows anyway

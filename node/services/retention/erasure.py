@@ -71,7 +71,7 @@ def _list_destinations(call: EraseRecords, registry: Registry) -> Iterator[tuple
         yield from ((index, table, stream) for stream in streams)
         if not call.streams or registry.locate_output(table) is None or has_placeholder(table):
             continue
-        if makes_subfolders(table, registry.get_sink(table["plugin"])):
+        if makes_subfolders(table, registry):
             yield index, table, None
 
 

@@ -305,8 +305,7 @@ class Sweeper:
 
     def _may_have_slot(self, reader: TaskReader) -> bool:
         table = reader.effective.spec.source
-        source = self._host.registry.find_source(table["plugin"]) or Source
-        is_kept = source.format_release(table, "", "") and not table.get("temporary_slot")
+        is_kept = self._host.registry.format_release(table) and not table.get("temporary_slot")
         return bool(is_kept) and not (is_cancelled(reader.live_task) or is_companion(reader.effective.spec))
 
     async def _write_facts(self, slot: int, *facts: user_facts.FactWrite) -> None:

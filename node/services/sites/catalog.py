@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from collect_node.plugin import Permanent
-from collect_node.schema.sites import Assignment, SinkTraits
+from collect_node.schema.sites import AssignedSink, Assignment
 from collect_node.schema.spec import TaskSpec
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
@@ -85,7 +85,7 @@ class SiteTaskEntry:
         self.id, self.spec = notice.task, msgspec.json.decode(copy.spec, type=TaskSpec)
         self.name, self.roots, self.origin = self.spec.name or self.id, copy.roots, copy.origin
         self._site_spec = {key: at for key, at in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
-        self.sink: SinkTraits | None = None
+        self.sink: AssignedSink | None = None
         with contextlib.suppress(Permanent):
             self.sink = describe_sink(self.spec.sink[0], host.registry)
         self._by_site = defaultdict[str, list[int]](list)

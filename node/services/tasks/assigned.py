@@ -17,7 +17,7 @@ from node.spec.check import CheckedSpec
 from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec
 from node.spec.tenant_grants import UPSTREAM
-from plugins.upstream import BUFFER_PREFIX
+from plugins.site_buffer import BUFFER_SINK
 
 
 class AssignedTaskCalls:
@@ -26,7 +26,7 @@ class AssignedTaskCalls:
 
     def _is_assigned(self, task: Task) -> bool:
         is_here = task.spec.get("placement", {}).get("nodes") == [self._host.core.me]
-        is_buffered = task.tenant == UPSTREAM and task.spec["sink"][0]["plugin"].startswith(BUFFER_PREFIX)
+        is_buffered = task.tenant == UPSTREAM and task.spec["sink"][0]["plugin"] == BUFFER_SINK
         return is_here and is_buffered and not is_companion_name(task.name)
 
     @handles

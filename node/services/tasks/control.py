@@ -15,7 +15,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET
 
-from collect_node.plugin import AppendSink, Source, ordering
+from collect_node.plugin import Source, ordering
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.losses import Loss
@@ -631,8 +631,7 @@ def _check_replay(reader: TaskReader, registry: Registry) -> None:
     ):
         ref = (reader.group.tenant == "default" and reader.group.name) or str(reader.id)
         raise build_refusal(409, "mirror", f"a replay could overwrite newer rows of the mirror; {explain_reload(ref)}")
-    sinks = [registry.get_sink(str(table["plugin"])) for table in reader.effective.spec.sink]
-    can_replace = not all(issubclass(sink, AppendSink) for sink in sinks)
+    can_replace = not all(registry.get_sink_traits(table).is_append_only for table in reader.effective.spec.sink)
     if can_replace and is_starting_over(reader.live_task, reader.effective.generation):
         raise build_refusal(409, "starts-over", OUTDATED_REPLAY)
 

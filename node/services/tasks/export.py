@@ -83,7 +83,7 @@ class Exporter:
         if tenant:
             roots = build_tenant_roots(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:
-            return self._registry.get_sink(call.plugin).export(roots, call.path, call.at, call.seen)
+            return self._registry.get_file_sink(call.plugin).export(roots, call.path, call.at, call.seen)
         except Permanent as error:
             raise build_refusal(409, error.code, str(error)) from None
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from collect_node.plugin import AppendSink, Sink, Source
+from collect_node.plugin import Source
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -138,8 +138,8 @@ class TaskLosses:
         The files of a folder that others have added are never deleted, so only sinks with tables count.
         """
         after = self._find_new_spec(commands)
-        sinks = [self._registry.find_plugin("sink", table["plugin"]) for table in after.sink]
-        has_tables = any(sink and issubclass(sink, Sink) and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
+        sinks = [self._registry.find_sink_traits(table) for table in after.sink]
+        has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
         if after.sites is not None or self._source.captures_changes or not has_tables:
             return None
         plain = [
@@ -277,8 +277,8 @@ class TaskLosses:
 
     def _list_replaceable_sinks(self, spec: TaskSpec) -> list[int]:
         """List the indexes of the sinks. A queue, a webhook or a program never takes records back."""
-        plugins = [self._registry.find_plugin("sink", table["plugin"]) for table in spec.sink]
-        return [index for index, plugin in enumerate(plugins) if not (plugin and issubclass(plugin, AppendSink))]
+        sinks = map(self._registry.find_sink_traits, spec.sink)
+        return [index for index, traits in enumerate(sinks) if not (traits and traits.is_append_only)]
 
     def _get_write_mode(self, stream: StreamDetail, index: int) -> str:
         if index < len(stream.write_modes):

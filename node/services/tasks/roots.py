@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 
-from collect_node.plugin import Effect, Plugin, Sink
+from collect_node.plugin import Effect, Plugin
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.machine import Core
 from node.core.scheduling.sides import PluginUse
@@ -15,6 +15,7 @@ from node.spec.companions import OPTION, is_companion
 from node.spec.effective import has_placed_sides
 from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
+from plugins.capabilities import RunsSql
 from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
@@ -53,8 +54,8 @@ class TaskRoots:
             if self._is_root_missing_on_peer(name) and not has_placed_sides(spec)
         ]
         for sink in spec.sink:
-            plugin = self._registry.find_plugin("sink", str(sink["plugin"]))
-            if plugin is not None and issubclass(plugin, Sink) and plugin.effect is Effect.AT_LEAST_ONCE:
+            traits = self._registry.find_sink_traits(sink)
+            if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:
                 messages.append(
                     f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate records"
                 )
@@ -91,7 +92,7 @@ def inspect_plugin(registry: Registry, role: str, table: PluginTable) -> PluginU
     """Tell the scheduler what one plugin of a task uses."""
     if (plugin := registry.find_plugin(role, str(table["plugin"]))) is None:
         return PluginUse()
-    runs_sql = issubclass(plugin, Sink) and plugin.execute_sql is not Sink.execute_sql
+    runs_sql = issubclass(plugin, RunsSql)
     try:
         paths = _list_paths(registry, role, {name: value for name, value in table.items() if name != OPTION})
     except Exception:  # noqa: BLE001 -- the job reports it; a plugin must not crash the scheduler

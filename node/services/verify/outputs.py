@@ -79,7 +79,7 @@ class FolderCheck:
     @handles
     async def _check_folder(self, call: CheckFolder) -> FolderReport:
         try:
-            verify = self._registry.get_sink(call.plugin).verify
+            verify = self._registry.get_file_sink(call.plugin).verify
             return await asyncio.to_thread(
                 verify, self._roots, call.path, call.task, deep=call.deep, repair=call.repair
             )
@@ -198,7 +198,7 @@ class SlotInspector:
         for folder, (stream, name) in folders.items():
             if stream:
                 outputs.setdefault("written_by_path", {})[folder] = written[stream]
-            if registry.get_sink(name).verify is not registry.get_sink(FILE_SINK).verify:
+            if name != FILE_SINK:
                 outputs.setdefault("plugins", {})[folder] = name
         return outputs
 

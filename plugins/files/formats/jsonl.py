@@ -15,6 +15,7 @@ from collect_node.plugin import Batch, Erasure, Record, RecordError
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
+from plugins.capabilities import AcceptsStructs
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.blocks import BlockReader, count_lines
@@ -123,7 +124,7 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True):
     format = "jsonl"
 
 
-class JsonlSink(FileSink[JsonlSinkOptions]):
+class JsonlSink(FileSink[JsonlSinkOptions], AcceptsStructs):
     """A folder of JSON Lines files, or a single file."""
 
     defining_options = frozenset({"path", "partition", "s3", "azure", "gcs", "sftp"})

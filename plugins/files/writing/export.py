@@ -1,4 +1,4 @@
-"""Reads the published parts of a folder as one file, a piece at a time; see `collect_node.plugin.Sink.export`."""
+"""Reads the published parts of a folder as one file, a piece at a time; see `WritesFiles.export`."""
 
 import hashlib
 import os

@@ -31,6 +31,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     Columns,
+    Erasable,
     Erasure,
     Field,
     Permanent,
@@ -40,11 +41,11 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
     types,
 )
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import CHANGE, PREVIOUS_KEY, TABLE, UNCHANGED
-from collect_node.plugin.copies import CopyContext, StoredCopy
 from collect_node.plugin.data import SinkContent
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
@@ -62,7 +63,7 @@ _GONE = "its folder is gone"
 Result = TypeVar("Result")
 
 
-class FolderSink(Sink[OptionsT]):
+class FolderSink(Sink[OptionsT], Verifiable, Erasable):
     """What a history needs of the sinks of its tables."""
 
     @abstractmethod
@@ -162,7 +163,7 @@ async def _run_for_tables(tables: Iterable[str], action: Callable[[str], Awaitab
     return cast("list[Result]", results)
 
 
-class FileHistory(Sink[Any]):
+class FileHistory(Sink[Any], Verifiable, Erasable):
     """`root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder."""
 
     def __init__(self, root: FolderSink[Any], create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
@@ -306,9 +307,6 @@ class FileHistory(Sink[Any]):
 
     async def write_identity(self, task: str, identity: str) -> None:
         await self._root.write_identity(task, identity)
-
-    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        return await self._root.describe_copy(copy)
 
     async def take_over(self, task: str) -> None:
         await self._root.take_over(task)

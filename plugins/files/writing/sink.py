@@ -36,6 +36,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectError,
+    Comparable,
     Erasure,
     Permanent,
     PluginContext,
@@ -43,11 +44,13 @@ from collect_node.plugin import (
     Position,
     PositionMoved,
     Record,
+    RoutesChanges,
     RunSummary,
     Schema,
     Sink,
     SinkContext,
     SinkHistory,
+    WritesFiles,
 )
 from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
@@ -152,7 +155,7 @@ Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
 
-class FileSink(FolderSink[FileSinkOptionsT]):
+class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
@@ -161,7 +164,6 @@ class FileSink(FolderSink[FileSinkOptionsT]):
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
-    routes_changes = True
     format = ""
 
     def __init__(self) -> None:

@@ -106,7 +106,7 @@ def verify_shards(
 
 
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
-    """Check the manifest and the files against the publish log; see `Sink.verify`."""
+    """Check the manifest and the files against the publish log; see `WritesFiles.verify`."""
     store, repaired = FolderStore(roots, folder), False
     log, problems = _check_manifest(store, task)
     if problems and repair:

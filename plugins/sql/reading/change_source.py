@@ -12,6 +12,7 @@ from collect_node.plugin import (
     Columns,
     Permanent,
     PluginContext,
+    ReadsByKey,
     Record,
     Schema,
     Stream,
@@ -66,7 +67,7 @@ class SqlChangesOptions(SqlOptions):
 OptionsT = TypeVar("OptionsT", bound=SqlChangesOptions)
 
 
-class SqlChangeSource(ChangeSource[OptionsT]):
+class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
     """Reads the tables of a database whose log a subclass follows."""
 
     declares_fields = True

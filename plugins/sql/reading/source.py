@@ -28,6 +28,7 @@ from collect_node.plugin import (
     CollectRequest,
     Permanent,
     PluginContext,
+    ReadsByKey,
     Schema,
     ShardPlan,
     Since,
@@ -114,7 +115,7 @@ class SqlSourceOptions(SqlTableOptions):
         return self.query is None and self.table is None
 
 
-class SqlSource(Source[SqlSourceOptions]):
+class SqlSource(Source[SqlSourceOptions], ReadsByKey):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     declares_fields = True

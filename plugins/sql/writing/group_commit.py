@@ -90,7 +90,7 @@ class _UnstoredClaims(TableOwnership):
 
 
 async def commit_in_group(context: PluginContext, run: FirstRun) -> bool:
-    """Store the run together with others, as `Sink.commit_first_run` describes. `context`: that of an SQL sink."""
+    """Store the run together with others, as `CommitsFirstRun` describes. `context`: that of an SQL sink."""
     if context.shared is None:
         return False
     key = (CommitGroup, context.network, context.roots, msgspec.json.encode(context.options), *run.context.key)

@@ -57,7 +57,7 @@ class TableCopy(SinkPart):
         self.on_delete = self.on_delete if self.copy.mode == "upsert" else "delete"
 
     async def describe_copy(self, stored: StoredCopy) -> StoredCopy:
-        """Complete what `Sink.describe_copy` has found."""
+        """Complete what `Comparable.describe_copy` has found."""
         refresh = f"run `{self.schemas.context.refresh_command}`"
         if self.copy.changes and not self.copy.key and self.on_delete != "delete":
             raise Permanent(
@@ -163,7 +163,7 @@ class TableCopy(SinkPart):
     # ---- repairing
 
     async def repair_rows(self, repair: Repair) -> bool:
-        """Do what `Sink.repair_copy` does. Without a unique index on the key, rows are deleted and inserted again."""
+        """See `Repairable.repair_copy`. Without a unique index on the key, rows are deleted and inserted again."""
         db, key, table = self.db, await self._find_key_columns(), await self.schemas.describe_table(self.name)
         assert table is not None
         is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])

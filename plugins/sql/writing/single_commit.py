@@ -19,7 +19,7 @@ _DECLINED_CODES = ("column", "value", "refused", "conflict", "type")
 async def commit_and_publish(
     writer: ShardWriter, publisher: SqlPublisher, pending: Mapping[str, PendingRecords], to: Checkpoint
 ) -> bool:
-    """See `Sink.commit_and_publish`. `pending`: the records for each table. The run must not delete any rows."""
+    """See `CommitsAndPublishes`. `pending`: the records for each table. The run must not delete any rows."""
     db, schemas = writer.db, writer.schemas
     await db.enforce_constraints()
     schemas.may_alter = False

@@ -22,23 +22,28 @@ from collect_node.plugin import (
     Checkpoint,
     CollectError,
     Columns,
+    Erasable,
     Erasure,
     Field,
     FirstRun,
+    Flushable,
     Permanent,
     Position,
     PositionMoved,
     RecordError,
     RecordsRefused,
+    Repairable,
     RunSummary,
     Sink,
     SinkContext,
     SinkHistory,
+    Verifiable,
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import TYPE_WORDS, parse_type
+from plugins.capabilities import CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import Database
 from plugins.sql.url import load_dialects
@@ -124,7 +129,17 @@ class SqlSinkOptions(SqlTableOptions):
             yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
 
 
-class SqlSink(Sink[SqlSinkOptions]):
+class SqlSink(
+    Sink[SqlSinkOptions],
+    Verifiable,
+    Repairable,
+    Erasable,
+    Flushable,
+    RunsSql,
+    HasReferences,
+    CommitsAndPublishes,
+    CommitsFirstRun,
+):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB. Tested against each."""
 
     operational_options = OPERATIONAL_OPTIONS | {"allow_hidden_rows"}

@@ -12,7 +12,6 @@ from collect_node.plugin import Batch, Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID
 from plugins.diff.repair import repair_rows
-from plugins.http.sink import WebhookSink
 from tests.integration.test_type_routes import open_system
 from tests.plugins.buckets import PLACES, open_place
 from tests.plugins.databases import ScratchDatabase, base
@@ -129,9 +128,7 @@ async def test_a_lost_or_damaged_file_is_noticed(folder: Path, plugin: str) -> N
     assert (await route.compare()).counts == {"missing": 2}
 
 
-async def test_a_history_and_a_webhook_are_refused(folder: Path) -> None:
+async def test_a_history_is_refused(folder: Path) -> None:
     async with Route(folder, SOURCE, {"plugin": "jsonl", "path": "out"}).start_plugin() as sink:
         with pytest.raises(Permanent, match="history"):
             await sink.describe_copy(CopyContext(task=TASK_ID, mode="append", changes=True))
-    with pytest.raises(Permanent, match="cannot be read back"):
-        await WebhookSink().describe_copy(CopyContext(task=TASK_ID))

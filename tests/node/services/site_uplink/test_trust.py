@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, SinkTraits
 from collect_node.schema.connections import ConnectionSpec
-from collect_node.schema.sites import SITE_PROTOCOL, Assignment, SinkTraits, SyncAnswer
+from collect_node.schema.sites import SITE_PROTOCOL, AssignedSink, Assignment, SyncAnswer
 from collect_node.schema.spec import PlacementSpec
 from node.config.config import load_config
 from node.execution.host.sandbox import AssignmentRules
@@ -44,7 +44,8 @@ TILL = {"connection": "till", "table": "sales"}
 
 
 def build_assignment(spec: dict[str, Any]) -> Assignment:
-    return Assignment(task="t", name="sales", created_ms=1, spec=spec, sink=SinkTraits(modes=["append", "replace"]))
+    sink = AssignedSink(traits=SinkTraits(modes=("append", "replace")))
+    return Assignment(task="t", name="sales", created_ms=1, spec=spec, sink=sink)
 
 
 def check(spec: dict[str, Any], folder: Path) -> CheckedSpec:

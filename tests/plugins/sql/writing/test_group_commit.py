@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, CollectContext, Erasure, PluginOptions, Record, RunSummary, Source
+from collect_node.plugin import Batch, CollectContext, Erasable, Erasure, PluginOptions, Record, RunSummary, Source
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
@@ -167,6 +167,7 @@ async def test_a_receipt_stands_for_the_whole_state(worker: Worker) -> None:
     assert (await worker.run("t1", [{"id": 1, "n": 1}])).code == "superseded"
     assert (await worker.run("t2", [{"id": 9}], past=TaskPast((2,), "b"))).code == "sink-foreign"
     sink = await worker.load_plugins("t3", [], {}).create_sink(0)
+    assert isinstance(sink, Erasable)
     assert await sink.erase_records(Erasure(task="t3", field="id", values=("3",))) == 1
     await sink.shutdown()
     assert worker.select("SELECT * FROM items WHERE id > 0") == [(1, 5, None), (2, 2, "old")]

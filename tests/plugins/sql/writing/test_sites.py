@@ -111,7 +111,7 @@ class Site:
         self.refused: list[RecordError] = []
 
     @contextlib.asynccontextmanager
-    async def create_sink(self) -> AsyncIterator[Sink[Any]]:
+    async def create_sink(self) -> AsyncIterator[Any]:
         sink = self.db.plugin()
         await sink.initialize(replace(make_context(self.options, roots=self.db.roots), site=self.name))
         try:
@@ -125,7 +125,7 @@ class Site:
 
     async def verify_published(self) -> str:
         async with self.create_sink() as sink:
-            return await sink.verify_published(self.task, accept=False)
+            return str(await sink.verify_published(self.task, accept=False))
 
     async def deliver(self, *batches: Batch | Sequence[Record], replaces: bool = False) -> None:
         """Commit each batch, and publish the run unless it follows changes."""
