@@ -109,8 +109,8 @@ class TableVersions:
                 return f"it is partitioned by {entry}"
         if re.search(r"\bfixed\[\d+]", str(metadata.schema().as_struct())):
             return "it has a column of the type fixed"
-        is_mixed = any(task.file.spec_id != metadata.default_spec_id for task in tasks.values())
-        return "some of its files have an earlier partitioning" if is_mixed else ""
+        has_other_spec = any(task.file.spec_id != metadata.default_spec_id for task in tasks.values())
+        return "some of its files have an earlier partitioning" if has_other_spec else ""
 
     def commit_change(self, base: Snapshot | None, change: TableCommit) -> bool:
         version = base.handle.version if base else self._create_table(change)

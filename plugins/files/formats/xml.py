@@ -179,7 +179,7 @@ class RecordBuilder:
         fields: Record = {
             f"@{self._name_attribute(element, key)}": value for key, value in attributes if key != f"{_XSI}nil"
         }
-        is_mixed = not len(element) or (text and not text.isspace())
+        has_own_text = not len(element) or (text and not text.isspace())
         for child in element:
             name, value = self._name_element(child), self._convert_element(child)
             if name in fields:
@@ -187,8 +187,8 @@ class RecordBuilder:
                 known.append(value)
             else:
                 fields[name] = [value] if name in self._lists or (element.tag, child.tag) in self.repeated else value
-            is_mixed = is_mixed or ((tail := child.tail) and not tail.isspace())
-        if is_mixed and (text := "".join(element.itertext())):
+            has_own_text = has_own_text or ((tail := child.tail) and not tail.isspace())
+        if has_own_text and (text := "".join(element.itertext())):
             return fields | {"#text": text} if fields else text
         return fields or None
 
