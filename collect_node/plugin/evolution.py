@@ -14,6 +14,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a new field `Id` beside the user's column `id`    stops the stream
     a zero date that the sink cannot hold          becomes null, and is counted
     "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
+    two fields for one column, as `Id` and `id`    stop the stream; if they come in different batches, they are counted
 
 Each change to an existing destination is reported to the user.
 """
@@ -112,6 +113,13 @@ def _find_respelled_keys(texts: list[Any], converted: list[Any]) -> dict[int, st
     return misfits
 
 
+def build_same_column_error(first: str, second: str) -> Permanent:
+    """Build the error for two fields that the destination would take for one column."""
+    problem = f"the fields {first!r} and {second!r} differ only in upper and lower case"
+    remedy = "the destination cannot tell such columns apart, so rename one with the transform `fields`"
+    return Permanent(f"{problem}; {remedy}", code="column")
+
+
 def _keep_field(field: Field) -> Field:
     return field
 
@@ -184,6 +192,7 @@ class SchemaEvolution:
         if any(name not in fields for name in table.column_names) or self._find_missing_columns(table.column_names):
             return None
         self._changed_values = {}
+        self._require_distinct_columns(table.column_names)
         for index, name in enumerate(table.column_names):
             column, own = self.get_column(name), fields[name].type
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
@@ -192,6 +201,7 @@ class SchemaEvolution:
             if cast is None or (cast.null_count and not column.nullable):
                 return None
             table = table.set_column(index, name, cast)
+            self._count_other_spelling(name, fields[name], len(cast) - cast.null_count)
         self._report_changed_values()
         return table
 
@@ -229,14 +239,34 @@ class SchemaEvolution:
             reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
             raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
         self._changed_values = {}
+        self._require_distinct_columns(columns)
         columns |= {name: [None] * len(batch.records) for name in self._find_missing_columns(columns)}
         # In the order of the schema, a record with two misfits gets the same reason in any batch.
         names = [name for name in fields | columns if name in columns]
         converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in names}
         if errors:
             raise RecordsRefused([RecordError(batch.records[at], errors[at], code="type") for at in sorted(errors)])
+        for name, values in converted.items():
+            if self.get_column(name).name != name:
+                self._count_other_spelling(name, fields.get(name), sum(value is not None for value in values))
         self._report_changed_values()
         return converted
+
+    def _require_distinct_columns(self, names: Collection[str]) -> None:
+        """Raise Permanent if two fields would be stored in one column."""
+        spellings: dict[str, str] = {}
+        for name in names:
+            if (twin := spellings.setdefault(self._fold_case(name), name)) != name:
+                raise build_same_column_error(twin, name)
+
+    def _count_other_spelling(self, name: str, field: Field | None, count: int) -> None:
+        """Count the values that go into the column of a field with another case, which the source may still have.
+
+        A source that declares its fields has renamed that field. A column of the user may be spelled in any way.
+        """
+        column = self.get_column(name)
+        if column.name != name and column.name not in self._fixed and (field is None or field.inferred):
+            self._count_changed_values(column, f"a value of the field {name} was stored in this column", count)
 
     def _report_changed_values(self) -> None:
         for (name, reason), count in self._changed_values.items():
@@ -254,6 +284,7 @@ class SchemaEvolution:
         """Add and widen columns for the schema of a batch, and return its fields by name."""
         if declared.fields and declared != self._declared:
             self._source_names.update(declared.index_fields())
+            self._require_distinct_columns(declared.index_fields())
             for field in declared.fields:
                 self._adopt_field(field)
             for name in self._find_missing_columns([field.name for field in declared.fields]):

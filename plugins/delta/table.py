@@ -23,6 +23,7 @@ from plugins.files.stores.address import is_url, resolve_access
 from plugins.files.stores.bucket import S3, build_storage_options, check_network
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.table import (
+    COLUMNS_PROPERTY,
     DataFile,
     LakeTable,
     Snapshot,
@@ -164,6 +165,7 @@ class DeltaLakeTable(LakeTable[Any]):
             partition=partition,
             files=[*self._list_files(log, actions, dict(zip(partition, columns, strict=True)))],
             marker=marker or 0,
+            own_columns=_get_settings(log).get(COLUMNS_PROPERTY, ""),
             obstacle=_find_obstacle(log),
             required_parts=[*list_required_parts({"fields": fields.values()})],
             handle=log,
@@ -270,7 +272,7 @@ class DeltaLakeTable(LakeTable[Any]):
         info = {"timestamp": now, "operation": operation, "operationParameters": {}, "engineInfo": "collect-node"}
         actions: list[dict[str, Any]] = [{"commitInfo": {**info, "txnId": str(uuid.uuid4())}}]
         layout = base and (base.schema.fields, [*base.partition], _get_settings(base.handle))
-        if layout != (change.schema.fields, [*change.partition], self._choose_settings(log)):
+        if layout != (change.schema.fields, [*change.partition], self._choose_settings(log, change)):
             actions += self._describe_table(log, change, now)
         if change.marker is not None:  # without a time, it never expires
             actions.append({"txn": {"appId": self.writer, "version": change.marker}})
@@ -319,14 +321,16 @@ class DeltaLakeTable(LakeTable[Any]):
             "format": {"provider": "parquet", "options": {}},
             "schemaString": (text := to_text({"type": "struct", "fields": fields})),
             "partitionColumns": [*map(_name_partition_column, change.partition)],
-            "configuration": self._choose_settings(log),
+            "configuration": self._choose_settings(log, change),
             "createdTime": known.created_time if known else now,
         }
         return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in text), {"metaData": metadata}]
 
-    def _choose_settings(self, log: _Log | None) -> dict[str, str]:
+    def _choose_settings(self, log: _Log | None, change: TableCommit) -> dict[str, str]:
         """In a table of our making, let the log remember snapshots and removed files until `expire` has seen them."""
         settings, retention = _get_settings(log) if log else {RETENTION: ""}, self.options.retention_days
+        if change.own_columns:
+            settings = {**settings, COLUMNS_PROPERTY: change.own_columns}
         if settings.get(RETENTION, str(retention)) == str(retention):
             return settings
         days = 36500 if retention == "forever" else math.ceil(retention) + 7

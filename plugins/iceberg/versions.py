@@ -24,7 +24,7 @@ from plugins.iceberg import rows, schemas
 from plugins.iceberg.catalogs import CATALOG_PROPERTY, Catalog, FolderCatalog, RestCatalog, SqlCatalog, Version
 from plugins.iceberg.files import TableFiles, normalize_location
 from plugins.iceberg.manifests import Manifests, describe_files
-from plugins.lakes.table import DataFile, Snapshot, TableCommit, list_required_parts
+from plugins.lakes.table import COLUMNS_PROPERTY, DataFile, Snapshot, TableCommit, list_required_parts
 
 MAX_SNAPSHOTS, MIN_RETENTION_SECONDS = 1000, 3600
 """Each commit writes the list of all snapshots again. So those beyond this number expire after this time."""
@@ -68,6 +68,7 @@ class TableVersions:
             partition=schemas.describe_spec(metadata.spec(), metadata.schema()),
             files=describe_files(metadata, tasks),
             marker=int(metadata.properties.get(self._marker, 0)),
+            own_columns=metadata.properties.get(COLUMNS_PROPERTY, ""),
             obstacle=self._find_obstacle(metadata, tasks),
             required_parts=[*list_required_parts(metadata.schema().model_dump(mode="json"))],
             handle=_Handle(version._replace(metadata=metadata), tasks),
@@ -122,6 +123,8 @@ class TableVersions:
         snapshot = self._manifests.write_snapshot(old, new, change)
         if change.marker is not None:
             updates.append(update.SetPropertiesUpdate(updates={self._marker: str(change.marker)}))
+        if change.own_columns not in ("", old.properties.get(COLUMNS_PROPERTY)):
+            updates.append(update.SetPropertiesUpdate(updates={COLUMNS_PROPERTY: change.own_columns}))
         ref = old.refs["main"].model_dump() if "main" in old.refs else {"type": SnapshotRefType.BRANCH}
         updates += [
             update.AddSnapshotUpdate(snapshot=snapshot),
@@ -140,6 +143,8 @@ class TableVersions:
         schema = schemas.to_iceberg_schema(change.schema, None)
         spec = schemas.build_spec(change.partition, schema, ())
         properties = {"format-version": "2"}
+        if change.own_columns:
+            properties[COLUMNS_PROPERTY] = change.own_columns
         if not isinstance(self._catalog, FolderCatalog):
             properties[CATALOG_PROPERTY] = "true"
         version = self._catalog.create(

@@ -62,8 +62,11 @@ def _has_same_rows(table: LakeTable[Any], snapshot: Snapshot, version: int) -> b
         return False
 
 
-def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int | None:
-    """Rewrite rows in one commit, and return the number of all rows. None: the rows have changed meanwhile."""
+def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, written: Sequence[str]) -> int | None:
+    """Rewrite rows in one commit, and return the number of all rows. None: the rows have changed meanwhile.
+
+    `written`: as in `TableRecord`.
+    """
     snapshot = load_writable(table)
     tables = read_live_rows(table, snapshot, copy, repair.selection)
     if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
@@ -82,7 +85,7 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair) -> int
     pending = PendingCommit(staged=staged, on_delete=on_delete)
     edit = TableEdit(table, snapshot, choose_schema(table, snapshot, pending))
     edit.written += [file.name for file in staged.files]
-    edit.apply_commit(pending)
+    edit.apply_commit(pending, [*written, *staged.written])
     if not commit_edit(table, snapshot, edit, change := edit.build_commit()):
         return None
     before = snapshot.rows if snapshot else 0

@@ -1,25 +1,27 @@
 """Turns staged files into a table commit: upserts, deletes, wider types and compaction.
 
 A staged file that needs no change becomes a file of the table as it is. Any other file is rewritten while it is read.
-Only keys are held in memory, about `MAX_KEYS` of the changes and as many of the table.
+Only keys are held in memory, about `MAX_KEYS` of the changes and as many of the table. If the table has columns that
+the task does not write, their values for these keys are held too, and are copied into the new rows.
 """
 
 import datetime as dt
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.evolution import build_same_column_error
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.staging import FIELD_ID, build_case_error, describe_file, encode_keys, write_parquet
+from plugins.lakes.staging import FIELD_ID, describe_file, encode_keys, number_rows, split_partitions, write_parquet
 from plugins.lakes.state import PendingCommit, StagedFile
-from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit, read_parquet
+from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
 
 MAX_KEYS = 1_000_000
 SMALL_FILE_BYTES, TARGET_FILE_BYTES = 4 << 20, 32 << 20
@@ -28,39 +30,57 @@ Item = TypeVar("Item")
 
 
 def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: PendingCommit) -> Schema:
-    """Return the columns that a table has after a commit. Raises Permanent if they cannot hold all rows."""
+    """Return the columns that a table has after a commit. Raises Permanent if they cannot hold all rows.
+
+    A commit that replaces all rows also replaces the columns of the sink. Those of the user always stay as they are.
+    """
     staged = pending.staged
-    starts_afresh = pending.replaces and staged.columns and not table.context.site
-    stored = Schema() if snapshot is None or starts_afresh else snapshot.schema
-    if stored.fields and snapshot and staged.columns and [*snapshot.partition] != [*staged.partition]:
-        raise Permanent(
-            f"the table is partitioned by {[*snapshot.partition]}, not by {[*staged.partition]}; remove `partition`, "
-            f"or run `{table.context.refresh_command}` to replace the table",
-            code="partition",
-        )
-    is_marked = pending.on_delete == "soft_delete" and bool(staged.columns or stored.fields)
-    marks = [Field(DELETED_AT, Type("timestamp"))] * is_marked
-    versions = [format_columns(stored.fields, ()), staged.columns, format_columns(marks, ())]
-    known, needed = stored.index_fields(), {split_time_unit(text)[0] for text in staged.partition}
+    starts_afresh = bool(pending.replaces and staged.columns and not table.context.site)
+    fixed = snapshot.list_fixed_columns() if snapshot else []
+    stored = Schema(tuple(fixed)) if snapshot is None or starts_afresh else snapshot.schema
+    if snapshot and staged.columns and (snapshot.is_user_table() or not starts_afresh):
+        _require_partition(table, snapshot, staged.partition)
+    wanted = [*parse_columns(staged.columns).schema.fields]
+    if pending.on_delete == "soft_delete" and (staged.columns or stored.fields):
+        wanted.append(Field(DELETED_AT, Type("timestamp")))
+    fixed_names = {field.name for field in fixed}
+    versions = [format_columns(stored.fields, ())]
+    versions += [format_columns([field], ()) for field in wanted if field.name not in fixed_names]
+    known = stored.index_fields()
+    partition_names = {split_time_unit(text)[0] for text in staged.partition}
     fields: dict[str, Field] = {}
     for field in parse_columns(unify_columns(versions)).schema.fields:
-        if field.type == types.NULL and field.name in needed:
+        if field.type == types.NULL and field.name in partition_names:
             raise Permanent(f"partition: {field.name} has no value yet; name its type in `types`", code="partition")
-        if table.context.site and not _has_plain_names(field):  # it could make the table unreadable for all sites
-            reason = f"the field {field.name!r} has an empty name, or one with a control character"
-            raise Permanent(f"{reason}; rename it with the transform `fields`", code="column")
         if field.name.lower() in fields:
-            raise build_case_error(field.name)
-        if (old := known.get(field.name)) and old.type == field.type:
-            fields[field.name.lower()] = old
-        elif old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
-            reason = f"the field {field.name!r} needs the type {field.type}, but other sites store {old.type}"
-            raise Permanent(f"{reason}; convert it with the transform `fields`", code="schema-changed")
-        elif table.choose_type(field.type) != field.type:
-            raise build_conflict_error(field.name, f"it would need the type {field.type}")
-        elif field.type != types.NULL:  # such a column appears with its first value
-            fields[field.name.lower()] = Field(field.name, field.type)
-    return Schema(tuple(fields.values()))
+            raise build_same_column_error(fields[field.name.lower()].name, field.name)
+        if column := _choose_column(table, snapshot, field, known.get(field.name)):
+            fields[field.name.lower()] = column
+    order = [field.name.lower() for field in snapshot.schema.fields] if snapshot and fixed else []
+    return Schema(tuple(fields[name] for name in dict.fromkeys([*order, *fields]) if name in fields))
+
+
+def _require_partition(table: LakeTable[Any], snapshot: Snapshot, partition: Sequence[str]) -> None:
+    if [*snapshot.partition] != [*partition]:
+        problem = f"the table is partitioned by {[*snapshot.partition]}, not by {[*partition]}"
+        refresh = f"run `{table.context.refresh_command}` to replace the table"
+        remedy = "choose a new table" if snapshot.is_user_table() else refresh
+        raise Permanent(f"{problem}; remove `partition`, or {remedy}", code="partition")
+
+
+def _choose_column(table: LakeTable[Any], snapshot: Snapshot | None, field: Field, old: Field | None) -> Field | None:
+    """Return the column for a field; None if it has no type yet. Such a column appears with its first value."""
+    if table.context.site and not _has_plain_names(field):  # it could make the table unreadable for all sites
+        reason = f"the field {field.name!r} has an empty name, or one with a control character"
+        raise Permanent(f"{reason}; rename it with the transform `fields`", code="column")
+    if old and old.type == field.type:
+        return old
+    if old and snapshot and snapshot.other_files and types.widen_type(old.type, field.type) != field.type:
+        reason = f"the field {field.name!r} needs the type {field.type}, but other sites store {old.type}"
+        raise Permanent(f"{reason}; convert it with the transform `fields`", code="schema-changed")
+    if table.choose_type(field.type) != field.type:
+        raise build_conflict_error(field.name, f"it would need the type {field.type}")
+    return None if field.type == types.NULL else Field(field.name, field.type)
 
 
 def _has_plain_names(field: Field) -> bool:
@@ -117,6 +137,7 @@ class TableEdit:
             added=[file for name, file in self._files.items() if name not in self._stored] + self._widened,
             removed=[file for name, file in self._stored.items() if name not in self._files],
             marker=marker,
+            own_columns=format_own_columns(self._snapshot, self._schema),
             is_compaction=is_compaction,
         )
 
@@ -140,9 +161,13 @@ class TableEdit:
             self._files[name] = new
         return new
 
-    def apply_commit(self, pending: PendingCommit) -> None:
+    def apply_commit(self, pending: PendingCommit, written: Collection[str]) -> None:
+        """Add the staged files. `written`: the columns in which an upsert overwrites values, as in `TableRecord`."""
         staged, old = pending.staged, self._snapshot.schema.fields if self._snapshot else ()
         files, self._on_delete = list(staged.files), pending.on_delete
+        marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
+        overwritten = {*written, *marks, *map(str.lower, staged.key)}
+        kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
         if pending.replaces:
             self._files = {}
         if staged.columns:
@@ -155,7 +180,8 @@ class TableEdit:
             end = next((at for at, file in enumerate(files) if file.kind == "truncation"), len(files))
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
             for group in _group_items(described, lambda item: item[1].rows, MAX_KEYS):
-                self._apply_files(group, staged.key)
+                earlier = [*(self._stored if pending.replaces else self._files).values()]
+                self._apply_files(self._copy_kept_values(group, staged.key, kept, earlier), staged.key)
             if end < len(files):
                 self._truncate_table()
             files = files[end + 1 :]
@@ -177,6 +203,55 @@ class TableEdit:
         if staged.kind == "rows" and not all(_is_same_field(at, self._arrow.field(at.name)) for at in schema):
             del self._files[(file := self._replace_files([file], self._read_rows(file))).name]
         return file
+
+    def _copy_kept_values(
+        self, group: Sequence[tuple[str, DataFile]], key: Sequence[str], kept: Sequence[str], earlier: list[DataFile]
+    ) -> Sequence[tuple[str, DataFile]]:
+        """Return staged files whose rows have, in the columns `kept`, the values of the earlier rows with their key."""
+        if not (key and kept and any(kind == "rows" for kind, _ in group)):
+            return group
+        keys = pa.concat_tables([self._read_columns(file, key) for kind, file in group if kind == "rows"])
+        values = self._read_rows_by_key(earlier, keys, kept)
+        if all(values[name].null_count == len(values) for name in kept):
+            return group
+        _require_unique_keys(self._table, values.select(key))
+        positions = pc.index_in(encode_keys(keys, key), encode_keys(values, key).combine_chunks())
+        result: list[tuple[str, DataFile]] = []
+        for kind, file in group:
+            own = positions.slice(0, file.rows if kind == "rows" else 0)
+            positions = positions.slice(len(own))
+            files = [file] if own.null_count == len(own) else self._set_columns(file, values.select(kept).take(own))
+            result += [(kind, new) for new in files]
+        return result
+
+    def _read_rows_by_key(self, files: Sequence[DataFile], keys: pa.Table, columns: Sequence[str]) -> pa.Table:
+        """Read the key and further columns of the rows that have one of these keys."""
+        key = keys.column_names
+        wanted = encode_keys(keys, key).combine_chunks()
+        tables = [pa.Table.from_batches([], self._arrow).select([*key, *columns])]
+        candidates = [file for file in files if _may_contain(file, key[0], keys[key[0]])]
+        for group in _group_items(candidates, lambda file: file.rows, MAX_KEYS):
+            parts = [self._read_columns(file, key) for file in group]
+            matches = pc.is_in(encode_keys(pa.concat_tables(parts), key), wanted)
+            for file, part in zip(group, parts, strict=True):
+                own = matches.slice(0, len(part))
+                matches = matches.slice(len(part))
+                if pc.any(own).as_py():
+                    for rows in self._read_rows(file, [*key, *columns]):
+                        tables.append(rows.filter(own.slice(0, len(rows))))
+                        own = own.slice(len(rows))
+        return pa.concat_tables(tables).combine_chunks()
+
+    def _set_columns(self, file: DataFile, values: pa.Table) -> list[DataFile]:
+        """Write a staged file again with other values. They may move its rows to other partitions."""
+        rows = self._read_columns(file, self._arrow.names)
+        for name in values.column_names:
+            rows = rows.set_column(self._arrow.get_field_index(name), self._arrow.field(name), values[name])
+        files = []
+        for partition, part in split_partitions(rows, self._partition):
+            self.written.append(name := write_parquet(self._table.store, partition, self._arrow, [part]))
+            files.append(describe_file(self._table.store, name, partition)[0])
+        return files
 
     def _apply_files(self, group: Sequence[tuple[str, DataFile]], key: Sequence[str]) -> None:
         added = {file.name: number for number, (kind, file) in enumerate(group) if kind == "rows"}
@@ -266,6 +341,17 @@ class TableEdit:
             for files in _group_items(small, lambda file: file.size, TARGET_FILE_BYTES):
                 if len(files) > 1:
                     self._replace_files(files, (rows for file in files for rows in self._read_rows(file)))
+
+
+def _require_unique_keys(table: LakeTable[Any], keys: pa.Table) -> None:
+    """Raise Permanent if an upsert would have to choose between the values of two stored rows."""
+    encoded = encode_keys(keys, keys.column_names).combine_chunks()
+    repeats = pc.not_equal(pc.index_in(encoded, encoded), number_rows(len(encoded)))
+    if pc.any(repeats).as_py():
+        example = keys.filter(repeats).slice(0, 1)
+        shown = ", ".join(f"{name} = {arrow.list_json_values(example[name])[0]!r:.100}" for name in keys.column_names)
+        problem = f"{table.options.path}: the table has several rows with {shown}, and an upsert would keep only one"
+        raise Permanent(f"{problem}; delete the others, and run the task again", code="key")
 
 
 def _is_same_field(stored: pa.Field, wanted: pa.Field) -> bool:

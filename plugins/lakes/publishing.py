@@ -37,7 +37,8 @@ def join_staged(parts: Iterable[StagedRows]) -> StagedRows:
     listed = list(parts)
     last = next((part for part in reversed(listed) if part.columns), StagedRows())
     columns = unify_columns([part.columns for part in listed])
-    return replace(last, columns=columns, files=[file for part in listed for file in part.files])
+    written = sorted({name for part in listed for name in part.written})
+    return replace(last, columns=columns, written=written, files=[file for part in listed for file in part.files])
 
 
 def load_writable(table: LakeTable[Any]) -> Snapshot | None:
@@ -109,7 +110,8 @@ class TablePublisher:
             # The clock keeps markers rising even if the state was lost.
             last = max(record.marker, pending[name].marker if name in pending else 0)
             pending[name] = replace(commit, marker=max(last + 1, int(table.context.clock() * 1e6)))
-            tables[name] = replace(record, generation=generation)
+            written = sorted({*record.written, *commit.staged.written})
+            tables[name] = replace(record, generation=generation, written=written)
         return replace(state, tables=tables, pending=pending)
 
     def finish_commits(self) -> TaskState:
@@ -138,7 +140,7 @@ class TablePublisher:
                 return record
             edit = TableEdit(table, snapshot, schema)
             try:
-                edit.apply_commit(commit)
+                edit.apply_commit(commit, record.written)
             except FileNotFoundError as error:  # another node has been faster, and has removed the staged files
                 table.store.remove_files(edit.written)
                 if (now := table.load()) and now.version != (snapshot and snapshot.version):

@@ -170,8 +170,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if (name, load) not in self._buffers:
             snapshot = await self._run(load_writable, table := await self._open_table(name))
             keeps_columns = self.context.site or not (load or self._starts_afresh(name))
-            stored = snapshot.schema if snapshot and keeps_columns else Schema()
-            partition = self._choose_partition(batch, snapshot, is_new=not stored.fields)
+            stored = Schema()
+            if snapshot:
+                stored = snapshot.schema if keeps_columns else Schema(tuple(snapshot.list_fixed_columns()))
+            is_new = snapshot is None or not (keeps_columns or snapshot.is_user_table())
+            partition = self._choose_partition(batch, snapshot, is_new=is_new)
             partition = [*dict.fromkeys([SITE, *partition])] if self.context.site else partition
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known, partition = stored.index_fields(), staged.partition
@@ -194,7 +197,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         return [entry for entry in self.options.partition or stored if split_time_unit(entry)[0] in names]
 
     def _starts_afresh(self, name: str) -> bool:
-        """Tell whether the rows of the table will be dropped, so that its columns do not matter."""
+        """Tell whether the rows of the table will be dropped, together with the columns of the sink."""
         shard, record = self._shard, self._state.tables.get(name)
         if record is not None and record.is_owned and record.generation < shard.generation:
             return not self._is_mirror
@@ -218,7 +221,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             from plugins.lakes.copies import refuse_outdated_rows
 
             table = await self._open_table(name)
-            await self._run(refuse_outdated_rows, table, batch, rows, buffer.key, self._shard.version_field)
+            *key, version_field = buffer.spell_names([*buffer.key, self._shard.version_field])
+            await self._run(refuse_outdated_rows, table, batch, rows, key, version_field)
         buffer.add_rows(rows, deletes)
         self._records += len(batch.records)
         if not (batch.records or self._shard.changes) and batch.start is None and batch.end is None:
@@ -434,6 +438,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.copies import repair_rows
 
         table, name = await self._open_copy(copy), self._name_table(copy.stream)
-        if (rows := await self._run(repair_rows, table, copy, repair)) is not None:
+        record = (await self._read_state(copy.task)).tables.get(name)
+        if (rows := await self._run(repair_rows, table, copy, repair, record.written if record else ())) is not None:
             await self._update_record(copy.task, name, rows=rows)
         return rows is not None

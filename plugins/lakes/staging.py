@@ -89,6 +89,23 @@ def _keep_last_rows(table: pa.Table, key: Sequence[str]) -> pa.Table:
     return table.take(numbered.group_by("key", use_threads=False).aggregate([("row", "max")])["row_max"].sort())
 
 
+def split_partitions(rows: pa.Table, partition: Sequence[str]) -> Iterator[tuple[dict[str, Any], pa.Table]]:
+    """Yield the rows of each partition, with its values as in `DataFile.partition`."""
+    if not len(rows):
+        return
+    if not partition:
+        yield {}, rows
+        return
+    fields = [split_time_unit(text) for text in partition]
+    groups, examples = group_rows(rows, fields)
+    numbers: dict[tuple[Any, ...], int] = {}
+    values = (tuple(_cut_time(example.get(name), unit) for name, unit in fields) for example in examples)
+    merged = pa.array([numbers.setdefault(value, len(numbers)) for value in values]).take(groups)
+    partitions = list(numbers)
+    for number, table in split_rows([(rows, merged)], rows.schema):
+        yield dict(zip(partition, partitions[number], strict=True)), table
+
+
 def choose_lake_column(table_class: type[LakeTable[Any]], field: Field) -> Field:
     return Field(field.name, table_class.choose_type(field.type), inferred=True)
 
@@ -99,7 +116,7 @@ class RowBuffer:
     Args:
         table: Its options are those of a sink.
         snapshot: Its current version.
-        stored: The columns that the table has, and its key; none unless the sink upserts.
+        stored: The columns that the table keeps, and its key; none unless the sink upserts.
         partition: What to partition the files by.
         is_mirror: Records whose `_change` is "delete" remove rows.
 
@@ -119,17 +136,25 @@ class RowBuffer:
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
         self._evolution = SchemaEvolution(
-            table.context,
+            replace(table.context, report_schema_change=self._report_schema_change),
             Schema(tuple(replace(field, nullable=True) for field in stored.fields)),
             choose_field=lambda field: choose_lake_column(type(table), field),
             overrides={name: types.parse_type(text) for name, text in table.options.types.items()},
+            fixed={field.name for field in snapshot.list_fixed_columns()} if snapshot else (),
             fold_case=str.lower,
         )
+        self._written: set[str] = set()
         self._tables: list[tuple[pa.Table, pa.Array]] = []
         """Rows, and for each whether it is a delete."""
         self._files: list[StagedFile] = []
         self._partitions: set[tuple[Any, ...]] = set()
         self.buffered_bytes = 0
+
+    def _report_schema_change(self, change: str) -> None:
+        """A run that replaces the rows adds the columns of the sink again, which is no news."""
+        columns = self._snapshot.schema.fields if self._snapshot else ()
+        if not any(change == f"column {column.name} was added as {column.type}" for column in columns):
+            self._table.context.report_schema_change(change)
 
     def convert_batch(self, batch: Batch, *, is_delete: bool = False) -> tuple[pa.Table, pa.Array]:
         """Return the rows of a batch, and for each whether it is a delete. Raises RecordsRefused or Permanent."""
@@ -140,6 +165,7 @@ class RowBuffer:
                 deletes = pa.array([record.get(CHANGE) == "delete" for record in records])
             elif CHANGE in records.table.column_names:
                 deletes = pa.array([kind == "delete" for kind in records.list_values(CHANGE)])
+        self._written.update(field.name.lower() for field in batch.schema.fields)
         table = evolution.cast_table(batch) if records else None
         if table is None:
             columns = [(name, evolution.get_column(name), at) for name, at in evolution.convert_batch(batch).items()]
@@ -148,14 +174,12 @@ class RowBuffer:
                 _refuse_rows(batch, pa.repeat(True, len(records)), "it has no fields, and a table needs a column")
                 return pa.table({}), deletes
         names = [evolution.get_column(name).name for name in table.column_names]
-        if repeated := next((name for name in names if names.count(name) > 1), ""):
-            raise build_case_error(repeated)
         table = table.rename_columns(names)
         self._check_rows(batch, table, deletes)
         return table, deletes
 
     def _check_rows(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
-        key = self._spell_names(self.key)
+        key = self.spell_names(self.key)
         for name in (*key, *self._required):
             nulls = table[name].is_null() if name in table.column_names else pa.repeat(True, len(table))
             reason = "is part of the key" if name in key else "its column is NOT NULL"
@@ -176,7 +200,7 @@ class RowBuffer:
                 reason = f"{name}: the format would read an empty partition value as null; replace it in a transform"
                 _refuse_rows(batch, pc.and_not(pc.equal(table[name], ""), deletes), reason)
 
-    def _spell_names(self, names: Iterable[str]) -> list[str]:
+    def spell_names(self, names: Iterable[str]) -> list[str]:
         """Spell names as their columns do."""
         columns = {field.name.lower(): field.name for field in self._evolution.schema.fields}
         return [columns.get(name.lower(), name) for name in names]
@@ -187,6 +211,7 @@ class RowBuffer:
     def add_rows(self, table: pa.Table, deletes: pa.Array) -> None:
         if len(table):
             self._tables.append((table, deletes))
+            self._written.update(map(str.lower, table.column_names))
             self.buffered_bytes += table.nbytes
 
     def add_truncation(self) -> None:
@@ -206,39 +231,35 @@ class RowBuffer:
             raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
         schema = self._table.build_file_schema(self._snapshot, Schema(columns))
         rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])
-        deletes, key = pa.chunked_array([flags for _, flags in buffered]), self._spell_names(self.key)
+        deletes, key = pa.chunked_array([flags for _, flags in buffered]), self.spell_names(self.key)
         deleted = rows.slice(0, 0)
         if pc.any(deletes).as_py():
             flagged = rows.append_column("", deletes)
             flagged = _keep_last_rows(flagged, key) if key else flagged
             deleted, rows = flagged.filter(flagged[""]).drop_columns(""), rows.filter(pc.invert(deletes))
-        for partition, table in self._split_partitions(_keep_last_rows(rows, key) if key else rows):
+        parts = [*split_partitions(_keep_last_rows(rows, key) if key else rows, self._partition)]
+        for partition, _ in parts:
+            self._count_partition(partition)
+        for partition, table in parts:
             name = write_parquet(self._table.store, partition, schema, [table])
             self._files.append(StagedFile(name, "rows", partition))
         if len(deleted):
             self._files.append(StagedFile(write_parquet(self._table.store, {}, schema, [deleted]), "deletes"))
 
-    def _split_partitions(self, rows: pa.Table) -> Iterator[tuple[dict[str, Any], pa.Table]]:
-        if not (fields := self._list_partition_fields()) or not len(rows):
-            yield from [({}, rows)] if len(rows) else []
-            return
-        groups, examples = group_rows(rows, fields)
-        numbers: dict[tuple[Any, ...], int] = {}
-        values = (tuple(_cut_time(example.get(name), unit) for name, unit in fields) for example in examples)
-        merged = pa.array([numbers.setdefault(value, len(numbers)) for value in values]).take(groups)
-        self._partitions.update(partitions := list(numbers))
+    def _count_partition(self, partition: Mapping[str, Any]) -> None:
+        self._partitions.add(tuple(partition.values()))
         if len(self._partitions) > MAX_PARTITIONS:
             remedy = "choose fields with fewer values, or a part of the time, such as :month"
             raise Permanent(f"partition makes more than {MAX_PARTITIONS:,} partitions; {remedy}", code="partition")
-        for number, table in split_rows([(rows, merged)], rows.schema):
-            yield dict(zip(self._partition, partitions[number], strict=True)), table
 
     def take_files(self) -> StagedRows:
         """Write the buffered rows, and return the files since the last call."""
         self.write_files()
         files, self._files = self._files, []
-        columns, key = format_columns(self._list_columns(), ()), self._spell_names(self.key)
-        return StagedRows(columns=columns, key=key, partition=self._partition, files=files)
+        columns, key = format_columns(self._list_columns(), ()), self.spell_names(self.key)
+        return StagedRows(
+            columns=columns, written=sorted(self._written), key=key, partition=self._partition, files=files
+        )
 
     def discard_files(self) -> None:
         files, self._files, self._tables, self.buffered_bytes = self._files, [], [], 0
@@ -265,8 +286,3 @@ def _refuse_rows(batch: Batch, refused: pa.Array | pa.ChunkedArray, reason: str)
     if pc.any(refused).as_py():
         rows = zip(batch.records, refused.to_pylist(), strict=True)
         raise RecordsRefused([RecordError(record, reason, code="column") for record, is_refused in rows if is_refused])
-
-
-def build_case_error(name: str) -> Permanent:
-    reason = f"several fields are named {name!r} in different case, which the columns of a table cannot be"
-    return Permanent(f"{reason}; rename one with the transform `fields`", code="column")

@@ -37,9 +37,13 @@ class StagedFile(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StagedRows(msgspec.Struct, frozen=True, kw_only=True):
-    """The `files` for one table, in order. `columns`: what they need, as `format_columns` spells it."""
+    """The `files` for one table, in order.
+
+    `columns`: what they need, as `format_columns` spells it. `written`: the columns that the source has, in lower case.
+    """
 
     columns: Sequence[str] = ()
+    written: Sequence[str] = ()
     key: Sequence[str] = ()
     partition: Sequence[str] = ()
     files: Sequence[StagedFile] = ()
@@ -59,9 +63,17 @@ class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TableRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A table as the last commit has left it. `is_owned`: it had no rows when the task came, or was handed over."""
+    """A table as the last commit has left it.
+
+    Attributes:
+        is_owned: It had no rows when the task came, or was handed over.
+        written: The columns that the task has ever written, in lower case. If a record lacks one, it becomes null. An
+            upsert keeps the values of all other columns.
+
+    """
 
     is_owned: bool
+    written: Sequence[str] = ()
     generation: int = 0
     marker: int = 0
     rows: int = 0

@@ -3,6 +3,9 @@
 A table is a list of Parquet files with a schema. The base writes these files into the folder `path`, and the format
 only commits them. Rows are changed by replacing whole files (copy on write). Files may lack columns that were added
 later. All methods but `open` run in threads.
+
+The table property `collect.columns` lists the columns that a sink has created, with their types. Every other column is
+the user's: no commit changes its type or drops it. The property is part of the table, so it cannot outlive the table.
 """
 
 import contextlib
@@ -36,6 +39,7 @@ OnDelete = Literal["keep", "delete", "soft_delete"]
 PartPath = tuple[Any, ...]
 DELETED_AT, PLACEHOLDER = "_deleted_at", "{stream}"
 MAX_DECIMAL_DIGITS = 38
+COLUMNS_PROPERTY = "collect.columns"
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
 
 
@@ -152,6 +156,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         partition: What it is partitioned by, spelled as in the option `partition`.
         files: All its data files.
         marker: The last `TableCommit.marker` of this writer; 0 if it has none.
+        own_columns: The table property `COLUMNS_PROPERTY`; "" if it has none.
         obstacle: Why the format cannot write to this table, such as "it has constraints"; "" if it can.
         required_parts: The paths to values inside columns that must not be null. A path begins with the column, and
             has the name for a field of a struct, None for all items of a list or a map, and 1 for a value of a map.
@@ -165,6 +170,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     partition: Sequence[str] = ()
     files: Sequence[DataFile] = ()
     marker: int = 0
+    own_columns: str = ""
     obstacle: str = ""
     required_parts: Sequence[PartPath] = ()
     handle: Any = None
@@ -173,6 +179,24 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def rows(self) -> int:
         return sum(file.rows for file in self.files)
+
+    def list_fixed_columns(self) -> list[Field]:
+        """List the columns that the user has created or changed."""
+        own: dict[str, str] = {}
+        with contextlib.suppress(msgspec.DecodeError):
+            own = msgspec.json.decode(self.own_columns, type=dict[str, str])
+        return [field for field in self.schema.fields if own.get(field.name) != str(field.type) or not field.nullable]
+
+    def is_user_table(self) -> bool:
+        """Tell whether the user has created the table. In a table of a sink, the first column is its own."""
+        return any(field in self.list_fixed_columns() for field in self.schema.fields[:1])
+
+
+def format_own_columns(snapshot: Snapshot | None, schema: Schema) -> str:
+    """Return `TableCommit.own_columns` for a commit that gives the table these columns."""
+    fixed = {field.name for field in snapshot.list_fixed_columns()} if snapshot else set()
+    own = {field.name: str(field.type) for field in schema.fields if field.name not in fixed}
+    return msgspec.json.encode(own).decode() if own else ""
 
 
 class TableCommit(msgspec.Struct, frozen=True, kw_only=True):
@@ -185,6 +209,7 @@ class TableCommit(msgspec.Struct, frozen=True, kw_only=True):
         removed: Files of the snapshot.
         marker: Store it under `LakeTable.writer` in the same commit, where it outlives expired snapshots and the
             commits of other programs. None: keep the stored one.
+        own_columns: Store it as the table property `COLUMNS_PROPERTY` in the same commit, unless it is "".
         is_compaction: The rows stay the same.
 
     """
@@ -194,6 +219,7 @@ class TableCommit(msgspec.Struct, frozen=True, kw_only=True):
     added: Sequence[DataFile] = ()
     removed: Sequence[DataFile] = ()
     marker: int | None = None
+    own_columns: str = ""
     is_compaction: bool = False
 
 

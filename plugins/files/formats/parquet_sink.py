@@ -117,6 +117,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
         self._described: tuple[Schema, frozenset[str]] | None = None
+        self._kept_fields = () if context.replaces else parquet_columns.parse_columns(published).schema.fields
+        """The columns of the published files that stay next to those of this run."""
         self._start_evolution(stored)
         return checkpoint
 
@@ -169,6 +171,20 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._described = schema, self._large_integers
             self.columns = parquet_columns.format_columns(schema.fields, self._large_integers)
             self._schema = arrow.to_arrow_schema(schema)
+            self._warn_of_mixed_types(schema)
+
+    def _warn_of_mixed_types(self, schema: Schema) -> None:
+        """Readers take the types of a folder from its first file, and may round the values of the others."""
+        if self.locate_output(self.options.path).folder != self.options.path:
+            return  # a single file is rewritten
+        columns = schema.index_fields()
+        for old in self._kept_fields:
+            if old.type not in (types.NULL, (new := columns.get(old.name, old)).type):
+                self.context.warn(
+                    f"the column {old.name} is {old.type} in the earlier files of {self.options.path}, and {new.type} "
+                    "in the new ones, so a reader may round its values; let the reader combine the schemas of all "
+                    "files, as DuckDB does with union_by_name = true"
+                )
 
     def _announce_stream(self, batch: Batch) -> None:
         if batch.schema.fields:

@@ -127,7 +127,7 @@ async def check_rewrite(place: Place, kind: types.Type, values: list[Any]) -> No
             place, 1, [{"id": at, "v.w": value} for at, value in enumerate([None, *values])], schema, **UPSERT
         )
     except Permanent as error:
-        assert "different case" in str(error)  # noqa: PT017 -- one of two outcomes
+        assert "upper and lower case" in str(error)  # noqa: PT017 -- one of two outcomes
         return
     await load_run(place, 2, [{"id": 0}], schema, **UPSERT)
     found = [row["v.w"] for row in await collect_rows(place)][1:]

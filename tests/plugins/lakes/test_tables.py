@@ -85,7 +85,7 @@ async def test_values_of_any_type_are_stored_exactly_or_refused(lake: Lake, data
         assert "(ns)" in str(kind)
         return
     except Permanent as error:
-        assert "different case" in str(error)  # noqa: PT017 -- one of three outcomes
+        assert "upper and lower case" in str(error)  # noqa: PT017 -- one of three outcomes
         return
     column = lake.kind.read(lake.root, name)["v"]
     stored = lake.kind.sink.table_class.choose_type(kind)
