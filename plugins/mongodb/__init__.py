@@ -10,6 +10,8 @@
     events       turns its events into changes with the values of their time
     server       checks that a server and its collections can be followed
     sink         writes documents and the shard's position
+    upserts      writes documents by key, and keeps the fields that the task has never written
+    runs         shuts out late runs, and finds the documents that a full run has not seen
     mirror       writes the changes of several tables, as a mirror or a history
     staging      holds the records of a run until it is published
     verify       reports which runs and records the database still has

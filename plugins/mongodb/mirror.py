@@ -23,21 +23,31 @@ from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, 
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
 from collect_node.plugin.context import SITE
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
+from plugins.mongodb.upserts import (
+    DELETED_AT,
+    Upsert,
+    UpsertTarget,
+    build_operation,
+    build_upsert,
+    match_key,
+    select_fields,
+)
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.mongodb.verify import has_other_writer
-from plugins.tables.runs import rank_run
+from plugins.mongodb.verify import has_other_writer, refuse_case_twin
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
-STREAM_PLACEHOLDER, DELETED_AT, KEY_INDEX = "{stream}", "_deleted_at", "collect_key"
+STREAM_PLACEHOLDER = "{stream}"
+KEY_INDEX = "collect_key"
 TRANSACTION_WRITES, TRANSACTION_BYTES = 10_000, 8 << 20
 """A transaction must fit into the server's cache, and end within a minute."""
 NAMESPACE_NOT_FOUND, NAMESPACE_EXISTS, INDEX_CONFLICT = 26, 48, 85
 
 
 class _Write(NamedTuple):
-    """`operation`: one for `bulk_write`; None deletes all documents. `is_repeatable`: twice is the same as once."""
+    """`operation`: for `bulk_write`, or an `Upsert`; None deletes all. `is_repeatable`: twice is the same as once."""
 
     collection: str
     operation: Any
@@ -66,6 +76,7 @@ class ChangeCollections:
         self._expected: dict[str, str] = {}
         """The collections that the next commit needs -> the visible one for which each stands."""
         self._site, self._claimed = self.plugin.site, set[str]()
+        self._visible: dict[str, UpsertTarget] = {}
         self.count = 0
 
     def _match_state(self, name: str) -> dict[str, Any]:
@@ -87,8 +98,7 @@ class ChangeCollections:
         name, opened = self.pattern.name, (self.context.generation, self.context.run)
         if STREAM_PLACEHOLDER not in name:
             await self._claim_for_sites(name)
-        if (last := (await self._get_state(name)).get("opened")) and rank_run(*last) > rank_run(*opened):
-            raise Permanent(f"run {self.context.run} was superseded by run {last[1]}", code="superseded")
+        await require_newest_run(self.pattern, self.context)
         await self._update_state(name, writer=self._fence["writer"], opened=opened, min_documents=0)
         await self._finish_swaps((await self._get_state(name)).get("swaps", []))
 
@@ -96,6 +106,12 @@ class ChangeCollections:
         if self._site and name not in self._claimed:
             await open_collection(self._database[name], self.context.task)
             self._claimed.add(name)
+
+    async def _open_visible(self, name: str) -> None:
+        if name not in self._visible:
+            await refuse_case_twin(self._database[name])
+            await self._claim_for_sites(name)
+            self._visible[name] = UpsertTarget(self._database[name], self.context.task)
 
     # ---- the batches
 
@@ -111,7 +127,7 @@ class ChangeCollections:
         step = batch.change or ChangeStep()
         name = self.pattern.name.replace(STREAM_PLACEHOLDER, batch.stream)
         target = self._name_hidden(name, step.load) if step.load else name
-        await self._claim_for_sites(name)
+        await self._open_visible(name)
         if step.action == "begin":
             await self._begin_load(name, target)
         elif step.load or (await self._get_state(name)).get("mirrored"):
@@ -132,22 +148,23 @@ class ChangeCollections:
             key = batch.schema.key if self.context.mode == "upsert" else ()
             key = ("_id",) if key and self._site else key
             await self._create_key_index(target, key)
+            await self._visible[name].claim_fields(batch.records)
             for record, data in zip(batch.records, documents, strict=True):
                 self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
             self.count += len(documents)
 
     def _add_record(self, target: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
-        from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+        from pymongo import DeleteOne, InsertOne, UpdateOne
 
         document, deletes = RawBSONDocument(data, RAW_OPTIONS), self.on_delete == "delete"
         if not key and not (is_delete and deletes):
             self._writes[object()] = [_Write(target, InsertOne(document), len(data), is_repeatable=False)]
             return
-        query = {field: {"$eq": document[field]} for field in key or document}  # an object is never an operator
+        query = match_key({field: document[field] for field in key or document})
         identity = (target, bson.encode(query)) if key else object()
         earlier = self._writes.pop(identity, [])
         if not is_delete:
-            self._writes[identity] = [_Write(target, ReplaceOne(query, document, upsert=True), len(data))]
+            self._writes[identity] = [_Write(target, build_upsert(data, key), len(data))]
         elif deletes:
             self._writes[identity] = [_Write(target, DeleteOne(query), len(data), is_repeatable=bool(key))]
         else:
@@ -199,7 +216,8 @@ class ChangeCollections:
             if not (await self._tasks.update_one(self._fence, change, session=session)).matched_count:
                 raise PositionMoved(None)
             for name, operations in by_collection.items():
-                await self._database[name].bulk_write(operations, session=session)
+                built = await self._build_operations(name, operations, session)
+                await self._database[name].bulk_write(built, session=session)
             if advance is not None:
                 await advance(session)
 
@@ -208,6 +226,19 @@ class ChangeCollections:
             return
         async with self._database.client.start_session() as session:
             await session.with_transaction(store)
+
+    async def _build_operations(self, name: str, writes: Sequence[Any], session: Any) -> list[Any]:
+        if name in self._visible:
+            return await self._visible[name].build_operations(writes, session)
+        return [build_operation(write) if isinstance(write, Upsert) else write for write in writes]
+
+    async def _copy_other_fields(self, name: str, hidden: str, key: Sequence[str]) -> None:
+        """Give the documents of a load the values of the fields that the task has never written."""
+        keyed = match_site(self._site) | {field: {"$ne": None} for field in key}
+        if kept := await self._visible[name].find_other_fields(keyed):
+            merge = {"into": hidden, "on": [*key], "whenMatched": "merge", "whenNotMatched": "discard"}
+            steps: list[dict[str, Any]] = [{"$match": keyed}, {"$replaceWith": select_fields([*key, *kept])}]
+            await self._database[name].aggregate([*steps, {"$merge": merge}])
 
     async def _truncate_collection(self, name: str) -> None:
         from pymongo import DeleteMany, UpdateMany
@@ -263,6 +294,7 @@ class ChangeCollections:
         indexes = {index["name"]: index async for index in await hidden.list_indexes()}
         key = [*indexes[KEY_INDEX]["key"]] if KEY_INDEX in indexes else ["_id"]
         own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
+        await self._copy_other_fields(name, hidden.name, key)
         if is_shared := await self._is_shared(name):
             await self._create_key_index(name, tuple(key))
             await self.plugin.alert(

@@ -3,6 +3,7 @@
 `upsert` writes into the collection itself. A commit goes batch by batch, and each batch moves the position to its
 end. On a replica set or a sharded cluster a batch and its position are one transaction. A single server has no
 transactions: there the position follows the batch, and after a crash the batch is written again, which changes nothing.
+See `plugins.mongodb.upserts` for the documents, and `plugins.mongodb.runs` for late runs and `on_delete`.
 
 `append` and `replace` write into a staging collection until the run is published; see `plugins.mongodb.staging`.
 
@@ -23,7 +24,6 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, cast
 import bson
 import msgspec
 from bson.errors import BSONError
-from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import (
     Batch,
@@ -37,6 +37,7 @@ from collect_node.plugin import (
     PositionMoved,
     Record,
     RecordError,
+    RecordsRefused,
     Repairable,
     RunSummary,
     Schema,
@@ -50,7 +51,7 @@ from collect_node.plugin.copies import CopyContext, Repair, RowSelection, Stored
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.types import NULL, Type
-from plugins.mongodb import sites, verify
+from plugins.mongodb import runs, sites, verify
 from plugins.mongodb.connection import (
     Collection,
     MongoConnection,
@@ -62,7 +63,7 @@ from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDelete, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
-from plugins.mongodb.values import RAW_OPTIONS
+from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert
 from plugins.option_kinds import LOGIN
 from plugins.tables.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
@@ -88,8 +89,8 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
     on_delete: Annotated[
         OnDelete,
         about(
-            "For a [mirror](../changes.md#the-mirror): what happens to documents that were deleted in the source. "
-            "`soft_delete` writes the time into the field `_deleted_at`.",
+            "With `upsert`: what happens to documents that were deleted in the source. `soft_delete` writes the time "
+            "into the field `_deleted_at`. A full run finds them at its end; a source of changes reports them.",
             "delete",
         ),
     ] = "keep"
@@ -136,15 +137,14 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
+            await verify.refuse_case_twin(self._target)
             if site and not context.changes:
                 await sites.open_collection(self._target, context.task)
             if context.changes:
                 await self._open_changes()
-            elif self.options.on_delete != "keep":
-                raise Permanent("on_delete needs a source of changes, such as mongodb-changes", code="options")
             elif context.mode == "upsert":
                 await verify.restart_emptied_upsert(self._target, context, site)
-                await self._prepare_upsert()
+                return await self._open_upsert()
             else:
                 self._staging = StagingCollection(self._target, context)
                 await self._staging.open(is_shared=bool(site))
@@ -169,13 +169,20 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             with translate_mongo_errors(self.options):
                 await self._staging.write(documents)
             return
-        from pymongo import ReplaceOne
+        upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
+        with translate_mongo_errors(self.options):
+            await self._refuse_outdated(batch, upserts)
+            await self._upserts.claim_fields(batch.records)
+        self._buffer.add(batch.end, upserts, sum(map(len, documents)))
 
-        writes: list[Any] = [
-            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data, RAW_OPTIONS), upsert=True)
-            for data in documents
-        ]
-        self._buffer.add(batch.end, writes, sum(map(len, documents)))
+    def _list_key_fields(self, key: Sequence[str]) -> Sequence[str]:
+        return ["_id"] if self.context.site else key
+
+    async def _refuse_outdated(self, batch: Batch, upserts: Sequence[Upsert]) -> None:
+        field = self._context.version_field
+        if field and (outdated := await self._upserts.find_outdated(upserts, field)):
+            reason = f"the collection has a newer version of this record, by {field}"
+            raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in outdated])
 
     async def check_batch(self, batch: Batch) -> None:
         self._encode_batch(batch)
@@ -201,6 +208,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             await publish_run(target, run, self.context.site)
+            if run.key and run.replaces and run.complete and self.options.on_delete in ("delete", "soft_delete"):
+                seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
+                await seen_keys.sweep_documents(run, is_soft=self.options.on_delete == "soft_delete")
             await verify.record_published_count(target, run, self.context.site)
 
     @staticmethod
@@ -304,6 +314,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             await verify.record_deletions(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
             await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
+            await runs.erase_keys(target, erasure.field, _build_erase_conditions(erasure), erasure.task)
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
@@ -322,10 +333,19 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def _has_transactions(self) -> bool:
         return await has_transactions(await self._mongo.get_database())
 
-    async def _prepare_upsert(self) -> None:
+    async def _open_upsert(self) -> Checkpoint:
+        context = self._context
+        checkpoint = await self._load_checkpoint()
+        await runs.fence_older_runs(self._target, context)
         self._transactions = await self._has_transactions()
+        self._upserts = UpsertTarget(self._target, context.task)
+        self._seen_keys: runs.SeenKeys | None = None
+        if self.options.on_delete in ("delete", "soft_delete"):
+            self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
+            await self._seen_keys.create_index()
         if list(self._context.key) != ["_id"] and not self.context.site:
             await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
+        return checkpoint
 
     async def _load_checkpoint(self) -> Checkpoint:
         """Return the shard's position. Its checkpoint is created if it is missing."""
@@ -334,7 +354,14 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         context, null = self._context, encode_position(None)
         shard_fields = {**match_run(self._target, context.task, context.run), "shard": context.shard}
         self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
-        initial = {**shard_fields, "position": null, "high": null, "records": 0, "marks": []}
+        initial = {
+            **shard_fields,
+            "generation": context.generation,
+            "position": null,
+            "high": null,
+            "records": 0,
+            "marks": [],
+        }
         stored: Any = await self._positions.find_one_and_update(
             self._checkpoint_filter, {"$setOnInsert": initial}, upsert=True, return_document=ReturnDocument.AFTER
         )
@@ -356,6 +383,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
+            encoder.check_key(record, key)
             finish = functools.partial(self._qualify_id, key) if self.context.site else None
             data = encoder.encode_record(record if changes is None else changes.convert_record(record), finish)
         except ValueError as error:
@@ -370,11 +398,6 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         document = sites.qualify_id(document, self.context.site, key if self._context.mode == "upsert" else ())
         return document if self._staging is None else {"_id": bson.ObjectId(), **document}  # publishing looks it up
 
-    def _build_key_filter(self, data: bytes) -> dict[str, Any]:
-        """Match the key with `$eq`: an object in a record is a value, never an operator."""
-        document = RawBSONDocument(data, RAW_OPTIONS)
-        return {field: {"$eq": document[field]} for field in (["_id"] if self.context.site else self._context.key)}
-
     async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:
         if not self._transactions:
             await self._write_batch(None, expected, step)
@@ -383,10 +406,14 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             await session.with_transaction(lambda session: self._write_batch(session, expected, step))
 
     async def _write_batch(self, session: "AsyncClientSession | None", expected: Position, step: BufferedBatch) -> None:
-        if session is None and (stored := await self._read_position()) != encode_position(expected):
-            raise PositionMoved(msgspec.json.decode(stored))
+        if session is None:
+            await runs.require_newest_run(self._target, self._context)
+            if (stored := await self._read_position()) != encode_position(expected):
+                raise PositionMoved(msgspec.json.decode(stored))
         if step.writes:
-            await self._target.bulk_write(step.writes, session=session)
+            if self._seen_keys is not None:
+                await self._seen_keys.record_keys(step.writes, self._context.run, session)
+            await self._target.bulk_write(await self._upserts.build_operations(step.writes, session), session=session)
         await self._advance_checkpoint(expected, step.end, len(step.writes), session=session)
 
     async def _advance_checkpoint(
@@ -405,8 +432,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         }
         if commit_id is not None:
             change["$push"] = {"marks": commit_id}
-        query = {**self._checkpoint_filter, "position": encode_position(expected)}
+        query = {**self._checkpoint_filter, "position": encode_position(expected), "superseded": None}
         if not (await self._positions.update_one(query, change, session=session)).matched_count:
+            await runs.require_newest_run(self._target, self._context)
             raise PositionMoved(msgspec.json.decode(await self._read_position()))
 
     async def _read_position(self) -> str:

@@ -177,6 +177,23 @@ class DocumentEncoder:
         except (BSONError, OverflowError, TypeError, RecursionError) as error:
             raise ValueError(str(error)) from None
 
+    def check_key(self, record: Record, key: Sequence[str]) -> None:
+        """Raise ValueError if the stored form of a key could also stand for another key."""
+        for name in key:
+            value = stored = record[name]
+            if type(value) is int:
+                continue
+            if name in self._types:
+                stored = convert_named_value(name, self._types[name], value)
+            changes = self.changed.copy()
+            stored = self._encode_field(name, stored)
+            is_cut = isinstance(stored, DatetimeMS | None) and self.changed != changes
+            self.changed = changes
+            is_respelled = isinstance(value, str) and isinstance(stored, int) and value != str(+stored)
+            if is_cut or (is_respelled and name in self._types and not isinstance(stored, bool)):
+                problem = f"the key {name} is {to_json_value(value)!r}, which would be stored like another key"
+                raise ValueError(f'{problem}; store it as text, with types = {{ {name} = "text" }}')
+
     def _encode_field(self, name: str, value: Any) -> Any:
         field = self._declared.get(name)
         if field is None or value is None:

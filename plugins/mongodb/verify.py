@@ -5,12 +5,13 @@ documents the collection must at least have. That number reveals a collection th
 alone. Counting stops at `MAX_VERIFIED_ROWS`, so that it costs the same for any larger collection.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin import Permanent, Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection
@@ -39,6 +40,19 @@ async def read_content(target: Collection, task: str) -> SinkContent:
 
 async def has_other_writer(target: Collection, task: str) -> bool:
     return await target.database[TASKS].find_one({"collection": target.name, "task": {"$ne": task}}) is not None
+
+
+async def refuse_case_twin(target: Collection) -> None:
+    """Raise Permanent if the collection is missing, and the user has one whose name differs only in case."""
+    pattern = {"$regex": f"^{re.escape(target.name)}$", "$options": "i"}
+    names = await target.database.list_collection_names(filter={"name": pattern})
+    if target.name in names:
+        return
+    for name in names:
+        if not any([await target.database[state].find_one({"collection": name}) for state in (TASKS, RUNS)]):
+            problem = f"the collection {target.name!r} would be created beside {name!r}, which differs only in case"
+            remedy = f"set collection = {name!r}, or create {target.name!r} yourself if you want both"
+            raise Permanent(f"{problem}; {remedy}", code="case-twin")
 
 
 async def take_over_collection(target: Collection, task: str) -> None:

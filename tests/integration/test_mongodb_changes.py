@@ -290,7 +290,12 @@ async def test_a_mirror_in_mongodb_is_exact(task: Replication) -> None:
     await task.run_task()
     names = sorted(source.list_collection_names())
     assert [name for name in names if repr(find_all(task.copy, name)) != repr(find_all(source, name))] == []
-    assert sorted(task.copy.list_collection_names()) == ["_collect_positions", "_collect_tasks", *names]
+    assert sorted(task.copy.list_collection_names()) == [
+        "_collect_fields",
+        "_collect_positions",
+        "_collect_tasks",
+        *names,
+    ]
     assert "n_1" in task.copy.out.index_information()
 
     task.copy.savings.drop()

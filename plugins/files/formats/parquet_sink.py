@@ -117,6 +117,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
         self._described: tuple[Schema, frozenset[str]] | None = None
+        published = self._read_published_columns()
         self._kept_fields = () if context.replaces else parquet_columns.parse_columns(published).schema.fields
         """The columns of the published files that stay next to those of this run."""
         self._start_evolution(stored)

@@ -26,6 +26,7 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     RecordError,
+    RecordsRefused,
     Retryable,
     RunSummary,
     ShardPlan,
@@ -218,7 +219,7 @@ class SinkCollection:
 
     async def commit_rows(self, run: str, rows: list[dict[str, Any]], start: Any = None, **context: Any) -> None:
         types = context.pop("types", {})
-        async with self.start_sink(types=types) as sink:
+        async with self.start_sink(types=types, **context.pop("options", {})) as sink:
             assert (
                 await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
             ).position == start
@@ -226,7 +227,7 @@ class SinkCollection:
             await sink.commit(start, Checkpoint("end"))
 
     async def publish(self, run: str, **summary: Any) -> None:
-        async with self.start_sink() as sink:
+        async with self.start_sink(**summary.pop("options", {})) as sink:
             await sink.publish(RunSummary(**{"task": "t", "run": run, "shards": ("0",), **summary}))
 
     def read_stored(self) -> list[dict[str, Any]]:
@@ -245,6 +246,71 @@ async def test_upsert_replaces_the_document_with_the_key(collection: SinkCollect
     await collection.commit_rows(R1, [{"id": 1, "v": 1, "w": 1}, {"id": 2, "v": 1}], **upsert)
     await collection.commit_rows(R2, [{"id": 1, "v": 2}, {"id": 1, "v": 3}, {"id": {"$gt": 0}}], **upsert)
     assert collection.read_stored() == [{"id": 1, "v": 3}, {"id": 2, "v": 1}, {"id": {"$gt": 0}}]
+
+
+UPSERT: dict[str, Any] = {"mode": "upsert", "key": ("id",)}
+
+
+async def test_an_upsert_keeps_the_fields_of_the_user(collection: SinkCollection) -> None:
+    collection.rows.insert_one({"id": 1, "v": 0, "memo": "mine"})
+    await collection.commit_rows(R1, [{"id": 1, "v": 1, "w": 1}, {"id": 2, "w": "$v", "v": 1}], **UPSERT)
+    await collection.commit_rows(R2, [{"id": 1, "v": 2}], **UPSERT)
+    assert collection.read_stored() == [{"id": 1, "v": 2, "memo": "mine"}, {"id": 2, "w": "$v", "v": 1}]
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+async def test_a_late_run_cannot_upsert(collection: SinkCollection, is_published: bool) -> None:
+    async with collection.start_sink() as late:
+        await late.open(SinkContext(task="t", run=R1, shard="0", **UPSERT))
+        await late.write(Batch("", [{"id": 1, "v": "old"}], None, 1))
+        await collection.commit_rows(R2, [{"id": 1, "v": "new"}], **UPSERT)
+        if is_published:
+            await collection.publish(R2)
+        with pytest.raises(Permanent, match="was superseded"):
+            await late.commit(None, Checkpoint(1))
+    with pytest.raises(Permanent, match="was superseded"):
+        await collection.commit_rows(R1, [{"id": 1, "v": "old"}], shard="1", **UPSERT)
+    assert collection.read_stored() == [{"id": 1, "v": "new"}]
+
+
+async def test_an_older_replayed_record_is_refused(collection: SinkCollection) -> None:
+    await collection.commit_rows(R1, [{"id": number, "v": 10} for number in range(3)], **UPSERT)
+    records: list[dict[str, Any]] = [{"id": 0, "v": 9}, {"id": 1, "v": 10}, {"id": 2}, {"id": 3, "v": 1}]
+    with pytest.raises(RecordsRefused) as caught:
+        await collection.commit_rows(R2, records, version_field="v", **UPSERT)
+    assert [(error.record, error.code) for error in caught.value.errors] == [(records[0], "outdated")]
+
+
+@pytest.mark.parametrize(("on_delete", "ids"), [("delete", [2, 3, 9]), ("soft_delete", [1, 2, 3, 9])])
+async def test_a_full_run_finds_deleted_rows(collection: SinkCollection, on_delete: str, ids: list[int]) -> None:
+    collection.rows.insert_one({"id": 9})
+    options = {"on_delete": on_delete}
+    for run, numbers in ((R1, [1, 2, 3]), (R2, [1, 2]), (R3, [2, 3])):
+        await collection.commit_rows(run, [{"id": number} for number in numbers], options=options, **UPSERT)
+        await collection.publish(run, replaces=True, key=("id",), options=options)
+    stored = collection.read_stored()
+    assert [row["id"] for row in stored] == ids
+    assert [row["id"] for row in stored if "_deleted_at" in row] == ids[:-3]
+
+
+@pytest.mark.parametrize(("kind", "key"), [("int64", "7.0"), ("date", "2024-01-31T10:00:00.000001Z")])
+async def test_a_key_is_not_stored_like_another(collection: SinkCollection, kind: str, key: str) -> None:
+    with pytest.raises(RecordError, match="would be stored like another key"):
+        await collection.commit_rows(R1, [{"id": key}], types={"id": kind}, **UPSERT)
+
+
+async def test_a_collation_does_not_merge_keys(collection: SinkCollection) -> None:
+    collection.rows.database.create_collection(collection.rows.name, collation={"locale": "en", "strength": 2})
+    await collection.commit_rows(R1, [{"id": "a.", "v": 1}, {"id": "a.", "v": 2}], **UPSERT)
+    with pytest.raises(Permanent, match="duplicate key"):
+        await collection.commit_rows(R2, [{"id": "A.", "v": 3}], **UPSERT)
+    assert collection.read_stored() == [{"id": "a.", "v": 2}]
+
+
+async def test_no_case_twin_is_created(collection: SinkCollection) -> None:
+    collection.rows.database.create_collection(collection.rows.name.upper())
+    with pytest.raises(Permanent, match="differs only in case"):
+        await collection.commit_rows(R1, ROWS)
 
 
 async def test_a_document_that_the_collection_refuses_is_not_retried(collection: SinkCollection) -> None:

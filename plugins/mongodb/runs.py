@@ -1,0 +1,102 @@
+"""Orders the runs that upsert into a collection, and finds the documents that a full run has not seen.
+
+A run notes itself in `_collect_tasks`, and then marks the positions of older runs as superseded. Each commit updates
+its own position, so an older run cannot commit any more, and the shards of one run do not wait for each other.
+
+With `on_delete`, `_collect_keys` has each key that the task has written, with the last run that had it. A full run
+deletes or marks the documents of the other runs' keys. So documents from elsewhere stay, and none gets a version field.
+"""
+
+import datetime as dt
+from collections.abc import Sequence
+from typing import Any
+
+from collect_node.plugin import Permanent, RunSummary, SinkContext
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
+from plugins.mongodb.sites import DELETE_CHUNK, TASKS
+from plugins.mongodb.staging import POSITIONS, match_run
+from plugins.mongodb.upserts import DELETED_AT, Upsert, match_key
+from plugins.mongodb.values import RAW_OPTIONS
+from plugins.mongodb.verify import record_deletions
+from plugins.tables.runs import rank_run
+
+KEYS = f"{INTERNAL_PREFIX}keys"
+
+
+def _match_task(target: Collection, task: str) -> dict[str, Any]:
+    return {"_id": f"{task} {target.name}"}
+
+
+async def require_newest_run(target: Collection, context: SinkContext) -> Any:
+    """Return the generation and id of the last run that has opened the collection. Raises Permanent if it is newer."""
+    state = await target.database[TASKS].find_one(_match_task(target, context.task)) or {}
+    if (opened := state.get("opened")) and rank_run(*opened) > rank_run(context.generation, context.run):
+        raise Permanent(f"run {context.run} was superseded by run {opened[1]}", code="superseded")
+    return opened
+
+
+async def fence_older_runs(target: Collection, context: SinkContext) -> None:
+    """Shut out older runs. Call it after the position of the shard exists, so that a newer run finds that."""
+    tasks = target.database[TASKS]
+    task = _match_task(target, context.task)
+    own = [context.generation, context.run]
+    await tasks.update_one(task, {"$setOnInsert": {"task": context.task, "collection": target.name}}, upsert=True)
+    while (opened := await require_newest_run(target, context)) != own:
+        await tasks.update_one({**task, "opened": opened}, {"$set": {"opened": own}})
+    positions = target.database[POSITIONS]
+    others = positions.find({**match_run(target, context.task, {"$ne": context.run}), "superseded": None})
+    rank = rank_run(context.generation, context.run)
+    if older := [shard["_id"] async for shard in others if rank_run(shard.get("generation", 0), shard["run"]) < rank]:
+        await positions.update_many({"_id": {"$in": older}}, {"$set": {"superseded": True}})
+
+
+class SeenKeys:
+    """The keys that a task has written into a collection. `key`: their fields."""
+
+    def __init__(self, target: Collection, task: str, key: Sequence[str]) -> None:
+        self._target = target
+        self._keys: Any = target.database[KEYS].with_options(codec_options=RAW_OPTIONS)
+        self._owner = {"collection": target.name, "task": task, "fields": " ".join(key)}
+
+    async def create_index(self) -> None:
+        await self._keys.create_index([(field, 1) for field in (*self._owner, "run")])
+
+    async def record_keys(self, upserts: Sequence[Upsert], run: str, session: Any) -> None:
+        from pymongo import ReplaceOne
+
+        seen = {**self._owner, "run": run}
+        ids = ({**self._owner, "key": upsert.key} for upsert in upserts)
+        await self._keys.bulk_write([ReplaceOne({"_id": key}, seen, upsert=True) for key in ids], session=session)
+
+    async def sweep_documents(self, run: RunSummary, *, is_soft: bool) -> None:
+        """Delete or mark the documents that the run has not seen. If a newer run has begun, it is left to that run."""
+        from pymongo import DeleteOne, UpdateOne
+
+        database = self._target.database
+        is_collated = "collation" in await self._target.options()
+        newest = {**_match_task(self._target, run.task), "opened": [run.generation, run.run]}
+        unseen = {**self._owner, "run": {"$ne": run.run}}
+        mark = {"$set": {DELETED_AT: dt.datetime.now(dt.UTC)}}
+
+        async def sweep_chunk(session: Any) -> bool:
+            ids = [key["_id"] async for key in self._keys.find(unseen, limit=DELETE_CHUNK, session=session)]
+            if not (ids and await database[TASKS].find_one(newest, session=session)):
+                return False
+            queries = [match_key(key["key"], is_collated=is_collated) for key in ids]
+            writes: list[Any] = [UpdateOne(query, mark) if is_soft else DeleteOne(query) for query in queries]
+            await record_deletions(self._target, 0 if is_soft else len(writes))
+            await self._target.bulk_write(writes, session=session)
+            await self._keys.delete_many({"_id": {"$in": ids}}, session=session)
+            return True
+
+        is_atomic = await has_transactions(database)
+        async with database.client.start_session() as session:
+            while await (session.with_transaction(sweep_chunk) if is_atomic else sweep_chunk(None)):
+                pass
+
+
+async def erase_keys(target: Collection, field: str, conditions: Sequence[dict[str, Any]], task: str) -> None:
+    """Forget the keys that have an erased value. A site has its key inside `_id`."""
+    paths = (f"_id.key.{field}", f"_id.key._id.{field}")
+    erased = [{path: condition} for path in paths for condition in conditions]
+    await target.database[KEYS].delete_many({"collection": target.name, "task": task, "$or": erased})

@@ -1,0 +1,147 @@
+"""Writes documents by key. The later version wins, and the fields that the task has never written keep their values.
+
+`_collect_fields` lists the top-level fields that each task has written into each collection. A name is stored before
+the first document that has it. If a record lacks such a field, its document loses it.
+"""
+
+import dataclasses
+import re
+from collections.abc import Collection as Names
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import bson
+from bson.raw_bson import RawBSONDocument
+
+from collect_node.plugin import Record, ordering
+from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.sites import SOURCE_ID
+from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
+
+FIELDS = f"{INTERNAL_PREFIX}fields"
+DELETED_AT = "_deleted_at"
+KEYS_PER_QUERY = 2000
+_ADDED_FIELDS = ("_id", SOURCE_ID, DELETED_AT, CHANGE, CHANGED_AT)
+
+
+class Upsert(NamedTuple):
+    """A `document`, and the values of its `key` by field."""
+
+    key: dict[str, Any]
+    document: RawBSONDocument
+
+
+def build_upsert(data: bytes, key: Sequence[str]) -> Upsert:
+    document = RawBSONDocument(data, RAW_OPTIONS)
+    return Upsert({field: document[field] for field in key}, document)
+
+
+def match_key(key: Mapping[str, Any], *, is_collated: bool = False) -> dict[str, Any]:
+    """Match a key with `$eq`: an object in a record is a value, never an operator.
+
+    `is_collated`: the collection may take "a" for "A". A regular expression ignores its collation.
+    """
+    query = {field: {"$eq": value} for field, value in key.items()}
+    for field, value in key.items():
+        if is_collated and isinstance(value, str):
+            query[field]["$regex"] = r"\A" + re.escape(value).replace("\0", r"\x00") + r"\z"
+    return query
+
+
+def _match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
+    """Yield filters that together match at least the documents with these keys."""
+    for start in range(0, len(upserts), KEYS_PER_QUERY):
+        keys = [upsert.key for upsert in upserts[start : start + KEYS_PER_QUERY]]
+        if any(isinstance(value, RawBSONDocument | bson.Regex) for key in keys for value in key.values()):
+            yield {"$or": [*map(match_key, keys)]}  # `$in` could take them for operators
+        else:
+            yield {field: {"$in": [key[field] for key in keys]} for field in keys[0]}
+
+
+def select_fields(names: Sequence[str]) -> dict[str, Any]:
+    """Build the expression for a document with only these fields. Their names may have dots."""
+    is_listed = {"$in": ["$$this.k", {"$literal": [*names]}]}
+    return {"$arrayToObject": {"$filter": {"input": {"$objectToArray": "$$ROOT"}, "cond": is_listed}}}
+
+
+@dataclasses.dataclass(eq=False)
+class UpsertTarget:
+    """A collection into which a task upserts."""
+
+    collection: Collection
+    task: str
+
+    def __post_init__(self) -> None:
+        self._written = {*_ADDED_FIELDS}
+        self._is_collated: bool | None = None
+
+    def _identify_field(self, name: str) -> dict[str, str]:
+        return {"task": self.task, "collection": self.collection.name, "field": name}
+
+    async def claim_fields(self, records: Sequence[Record]) -> None:
+        """Store that the task writes the fields of these records. Call it outside of transactions."""
+        from pymongo import ReplaceOne
+
+        if self._is_collated is None:
+            self._is_collated = "collation" in await self.collection.options()
+        if names := set[str]().union(*records) - self._written:
+            claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]
+            await self.collection.database[FIELDS].bulk_write(claims, ordered=False)
+            self._written |= names
+
+    async def find_other_fields(self, query: Mapping[str, Any], session: Any = None) -> list[str]:
+        """List the fields of the matching documents that the task has never written."""
+        steps: list[dict[str, Any]] = [
+            {"$match": query},
+            {"$group": {"_id": {"$map": {"input": {"$objectToArray": "$$ROOT"}, "in": "$$this.k"}}}},
+        ]
+        shapes = await self.collection.aggregate(steps, session=session, allowDiskUse=True)
+        names = {name async for shape in shapes for name in shape["_id"]} - self._written
+        if names:
+            stored = self.collection.database[FIELDS].find({"_id": {"$in": [*map(self._identify_field, names)]}})
+            self._written |= {claim["_id"]["field"] async for claim in stored}
+        return sorted(names - self._written)
+
+    async def build_operations(self, writes: Sequence[Any], session: Any) -> list[Any]:
+        """Turn each `Upsert` among some writes into an operation for `bulk_write`."""
+        kept: set[str] = set()
+        for query in _match_upserts([write for write in writes if isinstance(write, Upsert)]):
+            kept.update(await self.find_other_fields(query, session))
+        is_collated = bool(self._is_collated)
+        return [
+            build_operation(write, kept, is_collated=is_collated) if isinstance(write, Upsert) else write
+            for write in writes
+        ]
+
+    async def find_outdated(self, upserts: Sequence[Upsert], version_field: str) -> list[int]:
+        """Return the indexes of the upserts whose stored document has a higher value in `version_field`."""
+        stored: dict[tuple[Any, ...], Any] = {}
+        documents: Any = self.collection.with_options(codec_options=JSON_OPTIONS)
+        for query in _match_upserts(upserts):
+            async for document in documents.find(query):
+                stored[_freeze_key(document, upserts[0].key)] = ordering.get_field(document, version_field)
+        outdated = []
+        for index, upsert in enumerate(upserts):
+            document = bson.decode(upsert.document.raw, JSON_OPTIONS)
+            new = ordering.to_sort_key(ordering.get_field(document, version_field))
+            old = ordering.to_sort_key(stored.get(_freeze_key(document, upsert.key)))
+            if new is not None and old is not None and new < old:
+                outdated.append(index)
+        return outdated
+
+
+def build_operation(upsert: Upsert, kept: Names[str] = (), *, is_collated: bool = False) -> Any:
+    """Build the operation that replaces a document, except for the fields `kept`. `$set` would sort the fields."""
+    from pymongo import ReplaceOne, UpdateOne
+
+    query = match_key(upsert.key, is_collated=is_collated)
+    if not kept:
+        return ReplaceOne(query, upsert.document, upsert=True)
+    parts = [{"_id": "$_id"}, {"$literal": upsert.document}, select_fields([*kept])]
+    return UpdateOne(query, [{"$replaceWith": {"$mergeObjects": parts}}], upsert=True)
+
+
+def _freeze_key(document: Mapping[str, Any], key: Names[str]) -> tuple[Any, ...]:
+    values = map(document.get, key)
+    return tuple(repr(value) if isinstance(value, dict | list) else value for value in values)
