@@ -142,6 +142,7 @@ class RowBuffer:
             overrides={name: types.parse_type(text) for name, text in table.options.types.items()},
             fixed={field.name for field in snapshot.list_fixed_columns()} if snapshot else (),
             fold_case=str.lower,
+            key=stored.key,
         )
         self._written: set[str] = set()
         self._tables: list[tuple[pa.Table, pa.Array]] = []

@@ -28,9 +28,9 @@ KNOWN_FAILURES = {
     "duckdb": "mirror_default",
     "sqlalchemy": "late_run outdated_replay foreign_rows distinct_keys",
     "clickhouse": "late_run outdated_replay",
-    "mongodb": "late_run outdated_replay generated_history mirror_default soft_delete held_deletes other_columns",
-    "delta": "mirror_default other_columns kept_definition distinct_keys",
-    "iceberg": "mirror_default other_columns kept_definition distinct_keys",
+    "mongodb": "mirror_default",
+    "delta": "mirror_default",
+    "iceberg": "mirror_default",
 }
 
 
