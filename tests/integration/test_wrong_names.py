@@ -2,6 +2,7 @@
 
 import contextlib
 import sqlite3
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,10 +14,15 @@ from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.http.options import HttpOptions
 from plugins.http.sink import WebhookOptions
 from plugins.sqlalchemy.source import SqlAlchemySource, SqlAlchemySourceOptions
-from tests.node.running import RunningNode, node
+from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.sample_data import make_request
 
-__all__ = ["node"]
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[RunningNode]:
+    with contextlib.closing(RunningNode(tmp_path, settings={"network.allow": "127.0.0.1"})) as started:
+        started.run(wait_until_ready(started.app))
+        yield started
 
 
 def test_only_a_sink_has_the_stream_in_its_url() -> None:

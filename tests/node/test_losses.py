@@ -14,6 +14,7 @@ import pytest
 
 from collect_node import Client, ProblemError, RunFailed, Unconfirmed
 from collect_node.plugin import Plugin
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.site_status import list_backlog_losses
@@ -224,6 +225,18 @@ def test_rows_that_others_added_to_a_full_copy_are_not_dropped_unasked(shop: Sho
     assert shop.read_copy()[-1] == (9, "mine")
     client.run(shop.name, full_refresh=True, yes=True)
     assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+
+
+def test_a_row_that_was_added_to_a_large_copy_is_noticed(shop: Shop) -> None:
+    numbers = f"WITH RECURSIVE n(i) AS (SELECT 10 UNION ALL SELECT i + 1 FROM n LIMIT {MAX_VERIFIED_ROWS})"
+    shop.change(f"INSERT INTO a {numbers} SELECT i, '' FROM n")
+    shop.client.run(shop.build_spec())
+    assert shop.client.plan_edit(shop.name, shop.build_spec() | EDIT).losses == []
+    shop.change_copy("INSERT INTO a VALUES (9, 'mine')")
+    with pytest.raises(Unconfirmed, match="somebody else"):
+        shop.client.start_run(shop.name, full_refresh=True)
+    with pytest.raises(Unconfirmed, match="somebody else"):
+        shop.client.diff(shop.name, repair=True)
 
 
 def test_a_repair_follows_the_deletes_of_the_source_unasked(shop: Shop) -> None:

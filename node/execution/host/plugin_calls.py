@@ -159,6 +159,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
 
     `copied_at`: when its last good run ended. `covered`: the ranges that it has collected. `dead_letters`: by stream.
     `created_ms`: its identity; see `TaskPast`. `request`: set in place of that for the two addresses of a copy.
+    `copied_rows`: the rows that the last run of each full copy has written.
     """
 
     spec: bytes
@@ -172,6 +173,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     covered: list[list[Any]] = []
     changes: ChangePosition | None = None
     dead_letters: dict[str, int] = {}
+    copied_rows: dict[str, int | None] = {}
     names: BoundNames | None = None
     created_ms: tuple[int, ...] = ()
     request: str | None = None

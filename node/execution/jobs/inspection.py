@@ -12,7 +12,13 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, is_copy_edited, keeps_deleted_rows
+from node.execution.pipeline.sink_check import (
+    TaskIdentity,
+    decode_identity,
+    has_added_rows,
+    is_copy_edited,
+    keeps_deleted_rows,
+)
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import require_capability
 from state.facts import StreamPlan
@@ -52,7 +58,7 @@ class TaskInspector:
     The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `compare`, to check
     fingerprints; `take_over`, to make the task the owner of foreign destinations; and `discard`, to remove unpublished
     records. Only the last two change anything. With `streams`, a list of `StreamPlan`, only the destinations of these
-    streams are inspected, and the source is not contacted.
+    streams are inspected, and the source is not contacted. `copied_rows` has the rows of the last run of each.
     """
 
     def __init__(self, plugins: JobPlugins) -> None:
@@ -135,6 +141,9 @@ class TaskInspector:
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             identity = decode_identity(content.history.identity)
             is_edited = bool(plugins.job.notes.get("compare")) and await is_copy_edited(sink, task, content, identity)
+            copied_rows = self._plugins.job.notes.get("copied_rows", {}).get(plugins.stream_name)
+            if content.has_records and await has_added_rows(sink, task, copied_rows):
+                content = replace(content, is_foreign=True)
             if isinstance(sink, Verifiable) and content.is_foreign and self._plugins.job.notes.get("take_over"):
                 await sink.take_over(task)
             if isinstance(sink, Verifiable) and self._plugins.job.notes.get("discard"):

@@ -6,7 +6,13 @@ from collect_node.schema.losses import Loss
 from node.execution.host.plugin_calls import ComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.empty_input import trusts_empty_input
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, hash_transforms, is_copy_edited
+from node.execution.pipeline.sink_check import (
+    TaskIdentity,
+    decode_identity,
+    has_added_rows,
+    hash_transforms,
+    is_copy_edited,
+)
 
 
 async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences: StreamDiff) -> Loss | None:
@@ -36,13 +42,14 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
     if differences.extra and not differences.rows and not trusts_empty_input(plugins.spec, plugins.registry):
         effect = "the repair would delete all rows, because the input is empty"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)
-    if differences.extra and await _may_have_foreign_rows(plugins, differences.sink):
+    copied_rows = task.copied_rows.get(differences.name)
+    if differences.extra and await _may_have_foreign_rows(plugins, differences.sink, copied_rows):
         effect = "the repair would delete rows that are not in the source, and that somebody else may have added"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)
     return None
 
 
-async def _may_have_foreign_rows(plugins: JobPlugins, index: int) -> bool:
+async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: int | None) -> bool:
     """Check whether the extra rows of a copy can be other rows than those that the source has deleted since its run.
 
     A mirror has applied all deletes before it is compared.
@@ -52,9 +59,13 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int) -> bool:
     task = plugins.job.key.task
     sink = await plugins.create_sink(index)
     try:
+        if not isinstance(sink, Verifiable):
+            return True
         content = await sink.read_content(task)
         identity = decode_identity(content.history.identity)
-        return content.is_foreign or await is_copy_edited(sink, task, content, identity)
+        if content.is_foreign or await has_added_rows(sink, task, copied_rows):
+            return True
+        return await is_copy_edited(sink, task, content, identity)
     finally:
         await sink.shutdown()
 

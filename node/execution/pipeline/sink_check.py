@@ -22,6 +22,7 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable
+from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
@@ -288,6 +289,13 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
         published = (job.generation, job.sink_run)
         identity = msgspec.structs.replace(identity, fingerprint=fingerprint, fingerprinted=published)
         await sink.write_identity(job.key.task, encode_identity(identity))
+
+
+async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool:
+    """Check whether a full copy has more rows than its last run wrote. `read_content` may stop counting early."""
+    if copied_rows is None or not isinstance(sink, Comparable):
+        return False
+    return (await sink.count_copy(CopyContext(task=task)) or 0) > copied_rows
 
 
 async def is_copy_edited(sink: Sink, task: str, content: SinkContent, identity: TaskIdentity | None) -> bool:

@@ -29,6 +29,7 @@ from node.problems import Refused, build_not_found, build_refusal, require_confi
 from node.services.tasks.companions import build_companion_facts, find_companion, update_companions
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run
+from node.services.tasks.streams import describe_streams
 from node.spec.companions import (
     REQUESTED,
     SCHEDULED,
@@ -219,7 +220,7 @@ class TaskDiffs:
             await store.write_facts(
                 task.id.slot, store.build_facts(task.id, [StartRun(name_run("run", task, key))], key)
             )
-        return _describe_task(store.open_task(call.id), call.stream)
+        return _describe_task(store.open_task(call.id), call.stream, self._registry)
 
 
 def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comparison) -> list[Loss]:
@@ -256,7 +257,7 @@ def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
     return run
 
 
-def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
+def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> ComparedTask:
     generation, position = task.effective.generation, find_change_position(task.live_task)
     states = collect_stream_states(task.facts)
     if stream:
@@ -265,7 +266,9 @@ def _describe_task(task: TaskReader, stream: str | None) -> ComparedTask:
             position, tables={at: state for at, state in position.tables.items() if at == stream}
         )
     ended = [run.finished_at for run in task.list_runs() if run.state in ("succeeded", "partial")]
+    copies = [] if position else describe_streams(task, registry)
     return ComparedTask(
+        copied_rows={copy.name: copy.rows for copy in copies if copy.mode == "full" and stream == copy.name},
         spec=msgspec.json.encode(task.effective.current),
         state=task.get_state()[0],
         last_run=task.get_last_run_state(),

@@ -57,6 +57,7 @@ class InspectCopies(Call[list[str]], name="inspect-copies"):
     task: str
     spec: bytes
     streams: list[StreamPlan]
+    copied_rows: dict[str, int | None]
     sink_nodes: tuple[str, ...] = ()
 
 
@@ -101,7 +102,7 @@ class CopyInspections:
         job = msgspec.structs.replace(
             build_trial_job(call.spec),
             key=JobKey(call.task, uuid.uuid4().hex, "inspect"),
-            notes={"streams": msgspec.to_builtins(call.streams)},
+            notes={"streams": msgspec.to_builtins(call.streams), "copied_rows": call.copied_rows},
             sink_nodes=call.sink_nodes,
         )
         report = await self._host.run_in_worker(job, INSPECT_TIMEOUT)
@@ -158,10 +159,11 @@ class TaskLosses:
             sink_nodes = tuple("" if node in nodes else nodes[0] for nodes in candidates)
         labels = {name: state.plan.label for name, state in collect_stream_states(self._reader.facts).items()}
         plans = [StreamPlan(stream.name, labels.get(stream.name, "")) for stream in plain]
+        copied_rows = {stream.name: stream.rows for stream in plain}
         identities = [streams.extract_sink_identities(spec, self._registry) for spec in (self._spec, after)]
         return ReplacedCopies(
             name=self._name,
-            call=InspectCopies(str(self._reader.id), msgspec.json.encode(after), plans, sink_nodes),
+            call=InspectCopies(str(self._reader.id), msgspec.json.encode(after), plans, copied_rows, sink_nodes),
             node=node,
             tables={stream.name: self._name_tables([stream], after) for stream in plain},
             has_same_sink=identities[0] == identities[1],
