@@ -45,8 +45,7 @@ from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.sqlalchemy.state import TableState, define_tables
-from tests.node.spec.test_ignored_options import make_checker
-from tests.node.spec.test_renamed_options import build_task
+from tests.node.spec.test_ignored_options import make_checker, make_task
 
 pytestmark = [
     pytest.mark.slow,
@@ -398,6 +397,6 @@ async def test_the_rules_of_the_node_apply(isolated: bool, code: str) -> None:
 
 @pytest.mark.parametrize("lag", [{}, {"lag": "5m"}])
 def test_a_task_without_lag_gets_a_warning(lag: dict[str, str]) -> None:
-    task = build_task("source", {"plugin": "sqlalchemy", "url": URL, "table": "t"})
+    task = make_task({"source": {"plugin": "sqlalchemy", "url": URL, "table": "t"}})
     checked = make_checker().check_task_object(task | {"mode": "incremental", "incremental": {"field": "seen"} | lag})
     assert any("open transactions" in hint for hint in checked.hints) == (not lag)
