@@ -8,7 +8,6 @@ If two packages use one name, collect-node's own plugin wins, else the package t
 reports the other as broken.
 """
 
-import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
@@ -20,10 +19,10 @@ from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, SinkTraits, Source, Transform, WritesFiles
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
+from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
 from plugins.option_decoding import build_schema, find_nearest_name
 from plugins.site_buffer import BUFFER_SINK, SiteBufferSink
 
-OWN_PACKAGE = "collect-node"
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
 KINDS = tuple(BASES)
@@ -52,6 +51,7 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     effect: str | None = None
     sharded: bool = True
     inline: bool = False
+    reads_tables: bool = False
     options: dict[str, Any] = {}
     error: str | None = None
 
@@ -86,14 +86,14 @@ class Registry:
     def from_entry_points(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
         """Register the plugins of these entry points, by default those of this environment. Imports nothing yet."""
         registry = cls()
-        known = importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
+        known = importlib.metadata.EntryPoints(read_all_entry_points() if points is None else points)
         for kind, base in BASES.items():
-            for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_rank_entry_point):
+            for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=rank_entry_point):
                 registry._register_entry_point(kind, point)
         return registry
 
     def _register_entry_point(self, kind: str, point: importlib.metadata.EntryPoint) -> None:
-        package, version = _read_name_and_version(point.dist)
+        package, version = read_name_and_version(point.dist)
         if (kind, point.name) not in self._entries:
             self._entries[kind, point.name] = _Registration(point.load, version)
             return
@@ -206,6 +206,7 @@ class Registry:
             effect=plugin.effect.value if issubclass(plugin, Source | Sink) else None,
             sharded=plugin.sharded if issubclass(plugin, Source) else True,
             inline=plugin.inline,
+            reads_tables=issubclass(plugin, Source) and plugin.reads_tables,
             options=build_schema(plugin.Options),
         )
 
@@ -233,14 +234,3 @@ def format_plugin_error(error: BaseException) -> str:
             if (package := name.partition(".")[0]) in INTERNAL_PACKAGES:
                 return f"{text}; {package!r} is a package of the node, so rename your own module of that name"
     return text
-
-
-def _rank_entry_point(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:
-    package, _ = _read_name_and_version(point.dist)
-    return (package != OWN_PACKAGE, package or "", point.name, point.value)
-
-
-@functools.lru_cache(maxsize=32)
-def _read_name_and_version(distribution: importlib.metadata.Distribution | None) -> tuple[str | None, str | None]:
-    """Read the name and version of a package. Cached, because each access parses all its metadata again."""
-    return (None, None) if distribution is None else (distribution.name, distribution.version)

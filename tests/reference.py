@@ -123,6 +123,7 @@ def load_project_plugins(*projects: Path) -> Registry:
     for project in projects:
         groups = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"]
         groups.pop("collect_node.sql_dialects", None)
+        groups.pop("collect_node.systems", None)
         for group, points in groups.items():
             kind = group.partition(".")[2].removesuffix("s")
             for name, target in points.items():

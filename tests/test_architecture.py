@@ -344,3 +344,9 @@ def test_conditional_expressions_are_not_nested() -> None:
         if isinstance(node, ast.IfExp) and sum(isinstance(inner, ast.IfExp) for inner in ast.walk(node)) > 1
     ]
     assert not wrong, "\n".join(wrong)
+
+
+def test_the_node_does_not_name_clickhouse() -> None:
+    """A system describes itself in `plugins/NAME/system.py`, so a new warehouse needs no change to the node."""
+    files = [path for path in (ROOT / "node").rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    assert [format_path(path) for path in files if b"clickhouse" in path.read_bytes().lower()] == []

@@ -11,6 +11,7 @@
     errors        what a plugin raises
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
+    system        the URLs of your system, for commands, connections and the page
     testing       the contract suite, for the tests of your plugin
 
 `ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
@@ -55,11 +56,12 @@ from collect_node.plugin.data import (
 from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
+from collect_node.plugin.system import System
 from collect_node.plugin.traits import SinkTraits
 from collect_node.plugin.types import Field, Schema, Type, build_schema, parse_type
 
 __all__ = [  # noqa: RUF022 -- by subject
-    "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform",
+    "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform", "System",
     "Verifiable", "Comparable", "Repairable", "Erasable", "RoutesChanges", "Flushable", "WritesFiles",
     "FollowsLog", "ReadsRows", "ReadsByKey", "SinkTraits",
     "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect",

@@ -19,24 +19,17 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.plugin import System
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.cli.failures import UsageError
 from node.cli.output import print_warning
 from node.cli.text_files import read_text_file
-from node.spec.addresses import find_server_plugin
+from node.spec.addresses import DATABASE_FILES, find_system, uses_sqlalchemy
 from plugins.files.stores.schemes import STORE_OPTIONS
+from plugins.systems import load_systems
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
 MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/mysql.sock")  # noqa: S108 -- as above
-PASSWORD_SOURCES = {
-    **dict.fromkeys(("postgresql", "postgres"), "PGPASSWORD or ~/.pgpass"),
-    **dict.fromkeys(("mysql", "mariadb"), "MYSQL_PWD or ~/.my.cnf"),
-    **dict.fromkeys(("clickhouse", "clickhouses"), "CLICKHOUSE_PASSWORD or ~/.netrc"),
-    **dict.fromkeys(("mongodb", "mongodb+srv"), "MONGODB_PASSWORD or ~/.netrc"),
-    **dict.fromkeys(("redis", "rediss"), "REDISCLI_AUTH or ~/.netrc"),
-    **dict.fromkeys(("amqp", "amqps"), "RABBITMQ_PASSWORD or ~/.netrc"),
-}
-"""Scheme of a server -> the variable and the file in which its password is looked up."""
 
 _URL = re.compile(
     r"(?P<scheme>[a-z][a-z0-9+._-]*)://(?:(?P<user>[^:/?#]*)(?::(?P<password>[^/?#]*))?@)?(?P<server>[^/?#@]*)"
@@ -45,10 +38,8 @@ _URL = re.compile(
 )
 _SERVER = re.compile(r"(?P<host>\[[^\]]*\]|[^:]*)(?::(?P<port>[0-9]*))?")
 _DRIVER_SCHEME = re.compile(r"^(?:jdbc:)?(postgresql|postgres|mysql|mariadb)(?:\+\w+)?://")
-_MISTYPED_URL = re.compile(
-    rf"({'|'.join(map(re.escape, PASSWORD_SOURCES))}|https?|s3|abfss?|sftp)(:|;?//)"
-    r"|[^/:]+:[^/]*@|([^/]+@)?[\w.-]+:[0-9]{4,5}(/|$)"
-)
+_MISTYPED_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)(?::|;?//)")
+_URL_WITHOUT_SCHEME = re.compile(r"[^/:]+:[^/]*@|([^/]+@)?[\w.-]+:[0-9]{4,5}(/|$)")
 _PGPASS_LINE = re.compile(r"((?:[^:\\]|\\.)*):" * 4 + r"((?:[^:\\]|\\.|\\$)*)")
 _TLS_PARAMETERS = {
     "ca": ("sslrootcert", "ssl-ca", "ssl_ca", "tlscafile", "ssl_ca_certs", "cafile"),
@@ -110,16 +101,24 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         return replace(spec, options={**spec.options, "gcs": spec.options.get("gcs", {}) | key})
     if match is not None and scheme in ("http", "https"):
         return _complete_http(spec, match)
-    if match is not None and find_server_plugin(scheme) == "sqlalchemy":
+    system = find_system(spec.url)
+    if match is None or system is None or scheme in DATABASE_FILES:
+        return spec
+    if uses_sqlalchemy(spec.url):
         url = _split_url(match)
-        password = url.pop_parameter("password") or os.environ.get("SQLALCHEMY_PASSWORD")
+        password = url.pop_parameter("password") or os.environ.get(system.password_variable)
         password = spec.password or url.password or password or _read_netrc(url.host, url.user)[1]
         return replace(spec, url=str(url), password=password)
-    if match is None or scheme not in PASSWORD_SOURCES:
-        return spec
+    return _complete_server(spec, match, system)
+
+
+def _complete_server(spec: ConnectionSpec, match: re.Match[str], system: System) -> ConnectionSpec:
     url = _split_url(match)
+    scheme = url.scheme
     parameter = url.pop_parameter("password")
     url.password = spec.password or url.password or parameter or None
+    if not system.password_variable:
+        return replace(spec, url=str(url), password=url.password)
     if url.get_parameter("sslrootcert") != "system":
         url.files["ca"] = url.pop_parameter(*_TLS_PARAMETERS["ca"])
     url.files |= {name: url.pop_parameter(*_TLS_PARAMETERS[name]) for name in ("cert", "key")}
@@ -127,7 +126,7 @@ def complete_connection(spec: ConnectionSpec) -> ConnectionSpec:
         _complete_postgresql(url, is_tunneled=spec.ssh is not None)
     elif scheme in ("mysql", "mariadb"):
         _complete_mysql(url, is_tunneled=spec.ssh is not None)
-    elif not (password := url.password or os.environ.get(PASSWORD_SOURCES[scheme].partition(" ")[0])):
+    elif not (password := url.password or os.environ.get(system.password_variable)):
         url.user, url.password = _read_netrc(url.host, url.user)
     elif url.user or url.password or not scheme.startswith("mongodb"):  # MongoDB has no password without a user
         url.password = password
@@ -140,11 +139,7 @@ def prompt_password(spec: ConnectionSpec) -> ConnectionSpec | None:
     Returns None if there is no terminal, the address takes no password, or the user enters nothing.
     """
     match = _URL.fullmatch(spec.url)
-    if (
-        match is None
-        or match["scheme"].lower() not in PASSWORD_SOURCES
-        or not (sys.stdin.isatty() and sys.stderr.isatty())
-    ):
+    if match is None or not name_password_sources(spec.url) or not (sys.stdin.isatty() and sys.stderr.isatty()):
         return None
     user = f"{unquote(match['user'])}@" if match["user"] else ""
     try:
@@ -154,18 +149,31 @@ def prompt_password(spec: ConnectionSpec) -> ConnectionSpec | None:
     return replace(spec, password=password) if password else None
 
 
+def name_password_sources(url: str) -> str:
+    """Name the variable and the file in which the password of this URL is looked up; "" if there are none."""
+    system = find_system(url)
+    return f"{system.password_variable} or {system.password_file}" if system and system.password_variable else ""
+
+
 def describe_password_sources(url: str) -> str:
     """Say where a command looks for the password of this URL, as the remedy for a refused login. May be empty."""
-    sources = PASSWORD_SOURCES.get(url.partition(":")[0].lower())
+    sources = name_password_sources(url)
     return f"the password is taken from the URL, {sources}, or a prompt on a terminal" if sources else ""
 
 
 def _normalize_scheme(address: str) -> str:
     """Accept the URLs of JDBC and SQLAlchemy. Refuse a mistyped URL, which as a sink would become a folder."""
     address = _DRIVER_SCHEME.sub(r"\1://", address)
-    if "://" not in address and _MISTYPED_URL.match(address) and not os.path.exists(address.partition("/")[0]):  # noqa: PTH110 -- never raises
+    if "://" not in address and _is_mistyped_url(address) and not os.path.exists(address.partition("/")[0]):  # noqa: PTH110 -- never raises
         raise UsageError("a URL has the form scheme://user@host:port/database; if this is a path, begin it with ./")
     return address
+
+
+def _is_mistyped_url(address: str) -> bool:
+    match = _MISTYPED_SCHEME.match(address)
+    if match and match[1] not in DATABASE_FILES and match[1] in (*STORE_OPTIONS, *load_systems().by_scheme):
+        return True
+    return _URL_WITHOUT_SCHEME.match(address) is not None
 
 
 def _split_url(match: re.Match[str]) -> _Url:

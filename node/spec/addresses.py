@@ -1,6 +1,6 @@
 """Turns an address, which is a path, a URL or `-`, into the `[source]` or `[sink]` table of a task.
 
-The scheme of a URL chooses the plugin. For files, on disk or elsewhere, the suffix chooses it.
+The scheme of a URL chooses the system, which names its plugins. For files, on disk or elsewhere, the suffix chooses it.
 """
 
 import re
@@ -8,23 +8,15 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlsplit
 
+from collect_node.plugin import System
 from plugins.files.stores.schemes import STORE_OPTIONS
+from plugins.systems import load_systems
 
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""
 
 DATABASE_FILES = ("sqlite", "duckdb")
 """The databases that are files. Each name is a format and a scheme."""
-SCHEMES = {
-    **dict.fromkeys(("postgresql", "postgres", "mysql", "mariadb", *DATABASE_FILES), "sql"),
-    **dict.fromkeys(("clickhouse", "clickhouses"), "clickhouse"),
-    **dict.fromkeys(("firebird", "mssql", "oracle"), "sqlalchemy"),
-    **dict.fromkeys(("mongodb", "mongodb+srv"), "mongodb"),
-    **dict.fromkeys(("redis", "rediss"), "redis"),
-    **dict.fromkeys(("amqp", "amqps"), "rabbitmq"),
-    **dict.fromkeys(("http", "https"), "http"),
-}
-"""Scheme -> the source and the sink that take such a URL as their option `url`."""
 FILE_SCHEMES = (*STORE_OPTIONS, "http", "https")
 """Schemes of the URLs that the file plugins take as their option `path`."""
 
@@ -68,9 +60,29 @@ def split_lake_format(address: str) -> tuple[str, str]:
     return (match[1].lower(), address[match.end() :]) if match else ("", address)
 
 
-def find_server_plugin(scheme: str) -> str | None:
-    """Return the plugin for the scheme of a server. A scheme that names a driver, as `db2+ibm_db`, is SQLAlchemy's."""
-    return SCHEMES.get(scheme, "sqlalchemy" if "+" in scheme else None)
+def find_system(address: str) -> System | None:
+    """Return the system that the scheme of a URL names; None for a path, a file store or an unknown scheme."""
+    scheme = get_scheme(address)
+    return load_systems().find_by_scheme(scheme) if scheme else None
+
+
+def uses_sqlalchemy(address: str) -> bool:
+    """Check whether a URL goes to a third party's driver, which may read any part of it as it likes."""
+    system = find_system(address)
+    return system is not None and system.source == "sqlalchemy"
+
+
+def list_known_schemes() -> list[str]:
+    """List the schemes of all systems and file stores, each with its `://`."""
+    return [f"{scheme}://" for scheme in (*load_systems().by_scheme, *STORE_OPTIONS)]
+
+
+def choose_system_plugin(system: System, role: str) -> str:
+    """Return the plugin of a system for the role "source" or "sink". Raises InvalidAddress if it has none."""
+    plugin = system.source if role == "source" else system.sink
+    if not plugin:
+        raise InvalidAddress(f"{system.title} can only be a {'sink' if system.sink else 'source'}, not a {role}")
+    return plugin
 
 
 def split_suffix(address: str) -> tuple[str, str]:
@@ -92,7 +104,7 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
     if scheme in ("http", "https") and (not chosen or (chosen == "json" and not file_format)):
         return {"plugin": "http", "url": address}
     if scheme not in ("", "file", *FILE_SCHEMES):
-        return _build_server(address)
+        return _build_server(address, "source")
     if address == STANDARD_STREAM:
         chosen = chosen or "jsonl"
     if chosen not in SOURCE_FORMATS:
@@ -105,7 +117,7 @@ def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
     if file_format in LAKE_FORMATS:
         return _build_file(address, file_format)
     if get_scheme(address) not in ("", "file", *STORE_OPTIONS):
-        return _build_server(address)
+        return _build_server(address, "sink")
     suffix, compression = split_suffix(address)
     if address == STANDARD_STREAM:
         chosen = file_format or "jsonl"
@@ -122,14 +134,14 @@ def build_sink(address: str, file_format: str = "") -> dict[str, Any]:
     return _build_file(address, chosen) | ({"delimiter": "\t"} if suffix == ".tsv" else {})
 
 
-def _build_server(url: str) -> dict[str, Any]:
+def _build_server(url: str, role: str) -> dict[str, Any]:
     scheme = get_scheme(url)
     if scheme in DATABASE_FILES:  # as in SQLAlchemy: sqlite:///relative.db and sqlite:////absolute.db
         return build_database_file(re.sub(r"^///?", "", url.partition(":")[2]), scheme)
-    if (plugin := find_server_plugin(scheme)) is None:
-        known = ", ".join(f"{name}://" for name in (*SCHEMES, *STORE_OPTIONS))
-        raise InvalidAddress(f"the scheme {scheme}:// is not known; use a path, or one of {known}")
-    return {"plugin": plugin, "url": url}
+    if (system := find_system(url)) is None:
+        problem = f"the scheme {scheme}:// is not known; use a path, or one of {', '.join(list_known_schemes())}"
+        raise InvalidAddress("\n".join([problem, *load_systems().describe_broken()]))
+    return {"plugin": choose_system_plugin(system, role), "url": url}
 
 
 def _build_file(address: str, file_format: str) -> dict[str, Any]:
@@ -159,6 +171,5 @@ def _build_format_error(suffix: str, given: str, formats: tuple[str, ...], hint:
 
 def choose_change_source(source: Mapping[str, Any]) -> str:
     """Return the plugin that follows the log of the database that a source reads; "" if there is none."""
-    scheme = str(source.get("url")).partition(":")[0] if source["plugin"] == "sql" else source["plugin"]
-    system = {"postgres": "postgresql", "mariadb": "mysql"}.get(scheme, scheme)
-    return f"{system}-changes" if system in ("postgresql", "mysql", "mongodb") else ""
+    system = find_system(str(source.get("url")))
+    return system.changes if system is not None and system.source == source["plugin"] else ""

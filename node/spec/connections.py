@@ -18,7 +18,7 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urls
 import msgspec
 from msgspec.structs import asdict, replace
 
-from collect_node.plugin import InvalidOption, Plugin
+from collect_node.plugin import InvalidOption, Permanent, Plugin, System
 from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
 from collect_node.plugin.options import check_hosts
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
@@ -29,17 +29,14 @@ from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
+from plugins.systems import load_systems
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
 """Keys of a bound table that are not options of its plugin."""
 MAX_URL_LENGTH = 2048
 MAX_BYTES = 60_000
 """Bytes of a connection as JSON, with its certificates and keys."""
-DEFAULT_PORTS = {
-    "postgresql": 5432, "postgres": 5432, "mysql": 3306, "mariadb": 3306, "mongodb": 27017, "mongodb+srv": 0,
-    "clickhouse": 8123, "clickhouses": 8443,
-    "redis": 6379, "rediss": 6379, "amqp": 5672, "amqps": 5671, "http": 80, "https": 443, "sftp": 22,
-}  # fmt: skip
+_SSH_PORT = 22
 BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)
 """The URL of such a connection is a base, to which a task adds a path."""
 _OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {at: (at,) for at in STORE_OPTIONS.values()}
@@ -56,12 +53,7 @@ _CREDENTIAL = re.compile(
 _RANDOM_TEXT = re.compile(r"(?=.*\d)[\w+/=-]{20,}")
 """A parameter with such a value is probably a key, whatever its name."""
 _PUBLIC_HEADER = re.compile(r"accept.*|content-type|user-agent|prefer|.*version", re.IGNORECASE)
-_SAMPLE_URLS = (
-    *(f"{scheme}://user@db.example.com/shop" for scheme in ("postgresql", "mysql", "mssql", "mongodb", "clickhouse")),
-    *(f"{scheme}://db.example.com" for scheme in ("https", "redis", "amqp")),
-    *("sqlite:shop.db", "duckdb:shop.duckdb", "s3://shop", "sftp://user@db.example.com"),
-)
-"""One connection of each kind that a site may have."""
+_SAMPLE_STORE_URLS = ("s3://shop", "sftp://user@db.example.com")
 
 Endpoint = tuple[str, int]
 """A normalized host and a port. For `mongodb+srv` it is `*.domain` and 0, which stands for any port."""
@@ -96,9 +88,7 @@ def build_connection(
     if len(given.url) > MAX_URL_LENGTH or len(msgspec.json.encode(given)) > MAX_BYTES:
         raise InvalidOption("url", f"may have {MAX_URL_LENGTH} characters, and the connection {MAX_BYTES:,} bytes")
     scheme = addresses.get_scheme(given.url)
-    kinds = addresses.SCHEMES | STORE_OPTIONS
-    if (kind := kinds.get(scheme) or addresses.find_server_plugin(scheme)) is None:
-        raise InvalidOption("url", "has no known scheme", allowed=[f"{at}://" for at in kinds])
+    kind = _choose_kind(given.url)
     for option, value in given.options.items():
         if option not in _OPTIONS.get(kind, ()) or isinstance(value, dict) == (option == "tls"):
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
@@ -120,6 +110,16 @@ def build_connection(
     _check_options(Connection(info, spec), registry)
     place = _hash_place(spec)
     return Connection(replace(info, fingerprint=place, place=place), spec)
+
+
+def _choose_kind(url: str) -> str:
+    """Return the default plugin of a connection, or the option of its file store. Raises InvalidOption."""
+    if (system := addresses.find_system(url)) is not None:
+        return system.default_plugin
+    if option := STORE_OPTIONS.get(addresses.get_scheme(url)):
+        return option
+    remedy = "\n".join(load_systems().describe_broken()) or None
+    raise InvalidOption("url", "has no known scheme", allowed=addresses.list_known_schemes(), remedy=remedy)
 
 
 def _normalize_file(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
@@ -192,27 +192,40 @@ def _group_parameters(query: list[tuple[str, str]]) -> dict[str, str | list[str]
     return {name: values[0] if len(values) == 1 else values for name, values in grouped.items()}
 
 
+def choose_probe_role(info: ConnectionInfo) -> str:
+    """Return the role of the plugin that tests a connection: "source", or "sink" if its system has no source."""
+    system = addresses.find_system(info.url)
+    return "sink" if system is not None and not system.source else "source"
+
+
 def build_probe_table(info: ConnectionInfo, schema: str = "") -> PluginTable:
-    """Build the smallest source table that uses the connection. `schema`: for SQL, if not the default one."""
-    required = {
-        "": {"plugin": "lines", "path": "*"},
-        "sql": {"table": "probe"},
-        "rabbitmq": {"queue": "collect-node-probe"},
-    }
-    table: PluginTable = {"connection": info.name, **required.get(info.plugin, {})}
-    table |= {"schema": schema} if schema else {}
-    table["plugin"] = choose_plugin(table, info, "source")
-    return table
+    """Build the smallest table that uses the connection. `schema`: for SQL, if not the default one."""
+    table: PluginTable = {"connection": info.name, "plugin": info.plugin}
+    if not info.plugin:
+        table |= {"plugin": "lines", "path": "*"}
+    elif (system := addresses.find_system(info.url)) is not None:
+        if system.table_option and not system.source:
+            table[system.table_option] = "probe"
+        table |= system.probe_options
+    return table | ({"schema": schema} if schema else {})
 
 
 def _check_options(connection: Connection, registry: PluginRegistry) -> None:
     table, spec = build_probe_table(connection.info), connection.spec
-    plugin = registry.get_source(table["plugin"])
+    find_plugin = registry.get_source if choose_probe_role(connection.info) == "source" else registry.get_sink
+    try:
+        plugin = find_plugin(table["plugin"])
+    except Permanent as error:
+        raise InvalidOption("url", f"cannot be used, because the {error}") from None
     table = add_credentials(bind_table(table, connection.info, plugin), connection, lambda _: "value")
     try:
         decode_options(plugin.Options, extract_options(table))
     except OptionErrors as error:
         problem = error.problems[0]
+        option = problem.pointer.split("/")[1] if problem.pointer else "url"
+        if option not in (*table, "url", "path", "password"):
+            remedy = f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System"
+            raise InvalidOption("url", f"cannot be tested without the option {option}", remedy=remedy) from None
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None
@@ -227,12 +240,17 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
 
 
 def _parse_endpoints(url: str) -> list[Endpoint]:
-    scheme, endpoints = addresses.get_scheme(url), []
-    if addresses.find_server_plugin(scheme) == "sqlalchemy":
-        url = url[len(scheme) + 1 :]
-        return [(urlsplit(url).hostname or "localhost", urlsplit(url).port or 0)]
-    for host, server in zip(parse_hosts(url), urlsplit(url).netloc.rpartition("@")[2].split(","), strict=True):
-        port = int(urlsplit(f"//{server}").port or DEFAULT_PORTS.get(scheme, 0))
+    scheme = addresses.get_scheme(url)
+    parts = urlsplit(url[len(scheme) + 1 :])
+    if addresses.uses_sqlalchemy(url):
+        return [(parts.hostname or "localhost", parts.port or 0)]
+    system = addresses.find_system(url)
+    if system is not None and not parts.netloc:  # such as acme:///folder; `_check_options` has accepted it
+        return []
+    default_port = _SSH_PORT if system is None else system.ports[scheme]
+    endpoints = []
+    for host, server in zip(check_hosts("url", url), parts.netloc.rpartition("@")[2].split(","), strict=True):
+        port = urlsplit(f"//{server}").port or default_port
         parent = host.partition(".")[2] if host.count(".") > 1 else host
         endpoints.append((f"*.{parent}" if scheme == "mongodb+srv" else host, port))
     return endpoints
@@ -317,7 +335,7 @@ def _describe_route(spec: ConnectionSpec) -> object:
     scheme = addresses.get_scheme(spec.url)
     parts = urlsplit(spec.url[len(scheme) + 1 :])
     record = parts.hostname if scheme == "mongodb+srv" else None  # `list_servers` has only its domain
-    path = parts.path if addresses.find_server_plugin(scheme) == "sqlalchemy" else ""
+    path = parts.path if addresses.uses_sqlalchemy(spec.url) else ""
     headers = [list_routed_hosts(table.get("headers")) for table in (spec.options, spec.options.get("auth", {}))]
     return scheme, record, path, parts.query, headers, list_servers(spec), list_sign_in_urls(spec), spec.ssh
 
@@ -366,9 +384,17 @@ def _merge_options(stored: dict[str, Any], patch: dict[str, Any]) -> dict[str, A
 
 
 def list_sample_connections(name: str) -> list[ConnectionInfo]:
-    """List stand-ins for a connection that only the sites know."""
-    kinds = {url: addresses.SCHEMES.get(addresses.get_scheme(url), "") for url in _SAMPLE_URLS}
-    return [ConnectionInfo(name=name, tenant="", url=url, plugin=kind) for url, kind in kinds.items()]
+    """List stand-ins for a connection that only the sites know: one of each kind, the most likely first."""
+    systems = load_systems().by_name
+    names = sorted(systems, key=lambda name: (name != "postgresql", name in addresses.DATABASE_FILES))
+    plugins = {_build_sample_url(systems[name]): systems[name].default_plugin for name in names}
+    plugins |= dict.fromkeys(_SAMPLE_STORE_URLS, "")
+    return [ConnectionInfo(name=name, tenant="", url=url, plugin=plugin) for url, plugin in plugins.items()]
+
+
+def _build_sample_url(system: System) -> str:
+    address = "user@db.example.com/shop" if system.table_option else "db.example.com"
+    return system.example_url or f"{next(iter(system.ports))}://{address}"
 
 
 def extract_options(table: PluginTable) -> PluginTable:
@@ -379,8 +405,14 @@ def extract_options(table: PluginTable) -> PluginTable:
 def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
     """Return the plugin of a table. By default the scheme chooses it, or the suffix of `path`. Raises InvalidOption."""
     path = table.get("path")
-    if "plugin" in table or (info.plugin and not (info.plugin == "http" and path)):
-        return table.get("plugin", info.plugin)
+    if "plugin" in table:
+        return table["plugin"]
+    if info.plugin and not (info.plugin == "http" and path):
+        system = addresses.find_system(info.url)
+        try:
+            return addresses.choose_system_plugin(system, role) if system else info.plugin
+        except addresses.InvalidAddress as error:
+            raise InvalidOption("connection", f"does not fit: {error}", remedy="choose another connection") from None
     build = addresses.build_source if role == "source" else addresses.build_sink
     try:
         return build(path if isinstance(path, str) else info.url)["plugin"]
@@ -489,7 +521,7 @@ def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: An
         return None
     for address in list_recipients(plugin, options):
         with contextlib.suppress(InvalidHost):
-            if parse_hosts(address) == parse_hosts(url):
+            if address == url or parse_hosts(address) == parse_hosts(url):
                 continue
         return repr(redact_value(address))
     return None

@@ -27,7 +27,8 @@ from node.spec.masks import keep_exclusions, keep_masks
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS, drop_default_sections
-from plugins.registry import OWN_PACKAGE, Registry
+from plugins.entry_points import OWN_PACKAGE
+from plugins.registry import Registry
 from state.commands import ChangeLimits, ChangeRetryPolicy, ReplaceSpec, SetPriority
 from state.facts import LOST_SPEC
 from state.merge import DesiredState, EditRecord

@@ -6,22 +6,20 @@ from typing import Any
 
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
+from plugins.systems import load_systems
 
-SYSTEM_NAMES = {
-    "airbyte": "Airbyte", "clickhouse": "ClickHouse", "clickhouses": "ClickHouse", "crawl": "Website", "csv": "CSV",
-    "delta": "Delta Lake", "duckdb": "DuckDB", "exec": "Program", "http": "HTTP", "json": "JSON",
-    "jsonl": "JSON Lines", "mariadb": "MariaDB", "mongodb": "MongoDB", "mssql": "SQL Server", "mysql": "MySQL",
-    "postgres": "PostgreSQL", "postgresql": "PostgreSQL", "rabbitmq": "RabbitMQ", "redis-list": "Redis",
-    "redis-stream": "Redis", "sql": "SQL", "sqlalchemy": "SQL", "sqlite": "SQLite", "xml": "XML",
+_PLUGIN_TITLES = {
+    "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",
+    "jsonl": "JSON Lines", "sql": "SQL", "sqlalchemy": "SQL", "sqlite": "SQLite", "xml": "XML",
 }  # fmt: skip
-"""Plugins and URL schemes whose usual spelling is more than a capital first letter."""
+"""Plugins that stand for no single system, and whose usual spelling is more than a capital first letter."""
 _PLACE_OPTIONS = ("connection", "url", "urls", "path", "program")
 _OBJECT_OPTIONS = (
     "table", "tables", "collection", "collections", "queue", "exchange", "routing_key", "hash", "list", "stream",
     "streams",
 )  # fmt: skip
 _MAX_NAMES = 3
-_URL = re.compile(r"(?P<scheme>[a-z0-9]+)[\w+]*://(?:[^/]*@)?(?P<place>[^?#]*)")
+_URL = re.compile(r"(?P<scheme>[a-z0-9.-]+)[\w+]*://(?:[^/]*@)?(?P<place>[^?#]*)")
 
 
 def add_endpoints(task: Task) -> None:
@@ -32,13 +30,11 @@ def add_endpoints(task: Task) -> None:
 
 def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     """Describe a source or sink. The user, password and query of a URL are left out."""
-    plugin, url = table["plugin"], _URL.match(str(table.get("url")))
-    system = plugin.removesuffix("-changes")
-    if plugin in ("sql", "sqlalchemy"):
-        by_path = "duckdb" if str(table.get("path")).endswith(".duckdb") else plugin
-        system = url["scheme"] if url else by_path
+    plugin = table["plugin"]
+    system = load_systems().find_by_plugin(plugin)
+    object_options = (system.table_option, *_OBJECT_OPTIONS) if system else _OBJECT_OPTIONS
     place = next((text for option in _PLACE_OPTIONS if (text := _format_names(table.get(option), "place"))), "")
-    objects = next((text for option in _OBJECT_OPTIONS if (text := _format_names(table.get(option), option))), "")
+    objects = next((text for option in object_options if (text := _format_names(table.get(option), option))), "")
     if "connection" in table and (path := _format_names(table.get("path"), "place")):
         objects = objects or path.rpartition("/")[2]
     if objects == "{stream}":
@@ -47,10 +43,25 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
         objects = f"schema {schema}"
     return TaskEndpoint(
         plugin=plugin,
-        system=SYSTEM_NAMES.get(system, system.capitalize()),
+        system=_name_system(table),
         place=place,
         objects=objects or ("query" if table.get("query") else ""),
     )
+
+
+def _name_system(table: Mapping[str, Any]) -> str:
+    """Name the system of a source or sink by the scheme of its URL, or else by its plugin."""
+    plugin: str = table["plugin"]
+    systems = load_systems()
+    url = _URL.match(str(table.get("url")))
+    scheme = url["scheme"] if url else ""
+    if plugin == "sql" and str(table.get("path")).endswith(".duckdb"):
+        scheme = "duckdb"
+    own_system = systems.find_by_plugin(plugin)
+    if own_system is not None and scheme:
+        system = systems.find_by_scheme(scheme)
+        return system.scheme_titles.get(scheme, system.title) if system else scheme.capitalize()
+    return _PLUGIN_TITLES.get(plugin) or (own_system.title if own_system else plugin.capitalize())
 
 
 def _format_names(value: object, noun: str) -> str:

@@ -1,5 +1,6 @@
 """ClickHouse as source and sink, through its HTTP interface.
 
+    system      describes its URLs to commands, connections and the web page
     connection  the options that both plugins share; sends statements, and explains errors
     columns     maps types to columns and back, and describes tables
     source      reads tables and views

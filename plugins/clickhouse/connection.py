@@ -14,13 +14,13 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
 from collect_node.schema.connections import TlsFiles
+from plugins.clickhouse.system import SYSTEM
 from plugins.net import enable_keepalive, explain_certificate_error, get_route, resolve_host
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-DEFAULT_PORTS = {"clickhouse": 8123, "clickhouses": 8443}
 INTERNAL_PREFIX = "_collect_"
 CONNECT_TIMEOUT = 10
 _ERROR_CODES = {
@@ -49,7 +49,7 @@ class ClickHouseOptions(PluginOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         require_package("url", "clickhouse_connect", "clickhouse")
-        if not check_driver_url(self.url, DEFAULT_PORTS, "clickhouse://user@host:8123/database", ()).path.strip("/"):
+        if not check_driver_url(self.url, SYSTEM.ports, "clickhouse://user@host:8123/database", ()).path.strip("/"):
             raise InvalidOption("url", "names no database", remedy="add /DATABASE to it, for example /default")
 
 
@@ -135,7 +135,7 @@ class Connection:
     async def _get_client(self) -> Any:
         if self._client is None:
             url = self._url
-            host, port = url.hostname or "", url.port or DEFAULT_PORTS[url.scheme]
+            host, port = url.hostname or "", url.port or SYSTEM.ports[url.scheme]
             address = "" if get_route(self._network).tunnel else await resolve_host(self._network, host, port)
             with self._translate_errors():
                 self._client = await asyncio.to_thread(self._connect, host, port, address, asyncio.get_running_loop())

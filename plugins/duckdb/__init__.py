@@ -1,5 +1,6 @@
 """DuckDB: its dialect for the source and the sink `sql`.
 
+    system   describes its URLs to commands, connections and the web page
     dialect  implements `plugins.sql.database`
     types    maps DuckDB's types to ours, and back
     file     opens a file only while it is used, and confines the SQL that runs on it

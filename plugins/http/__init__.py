@@ -1,5 +1,6 @@
 """REST APIs as source, and webhooks as sink.
 
+    system      describes its URLs to commands, connections and the web page
     source      the source: cuts the time to collect, adds fields, makes batches
     levels      walks through the pages, for each record of their parents
     endpoint    one endpoint: builds requests, takes the records out of responses

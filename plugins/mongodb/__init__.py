@@ -1,5 +1,6 @@
 """MongoDB as source and sink.
 
+    system       describes its URLs to commands, connections and the web page
     connection   the options that all MongoDB plugins share; connects, and explains errors
     values       BSON values as JSON values
     types        maps BSON values to typed values, and back

@@ -11,6 +11,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
+from plugins.mongodb.system import SYSTEM
 from plugins.net import (
     Route,
     SocketOpener,
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 
 Collection: TypeAlias = "AsyncCollection[dict[str, Any]]"
 Database: TypeAlias = "AsyncDatabase[Any]"
-SCHEMES = ("mongodb", "mongodb+srv")
 INTERNAL_PREFIX = "_collect_"
 """Prefix of the collections in which sinks keep their state."""
 CONNECT_TIMEOUT_MS = 10_000
@@ -75,7 +75,7 @@ class MongoOptions(PluginOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         parts = check_driver_url(
-            self.url, SCHEMES, "mongodb://user@host:27017/database", self.url_options, several_hosts=True
+            self.url, SYSTEM.ports, "mongodb://user@host:27017/database", self.url_options, several_hosts=True
         )
         if not parts.path.strip("/"):
             raise InvalidOption("url", "names no database", remedy="add /DATABASE to it")

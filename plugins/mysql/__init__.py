@@ -1,5 +1,6 @@
 """MySQL and MariaDB: their dialect for the source and the sink `sql`, and change data capture.
 
+    system         describes its URLs to commands, connections and the web page
     dialect        implements `plugins.sql.database` with asyncmy
     types          maps their types to ours, and back
 

@@ -1,5 +1,6 @@
 """PostgreSQL: its dialect for the source and the sink `sql`, and change data capture.
 
+    system       describes its URLs to commands, connections and the web page
     dialect      implements `plugins.sql.database` with asyncpg
     types        maps PostgreSQL's types to ours, and back
     values       decodes values; wire: reads type modifiers

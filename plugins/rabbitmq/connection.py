@@ -10,6 +10,7 @@ from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryabl
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
 from plugins.net import Route, enable_keepalive, explain_certificate_error, get_route, resolve_host
+from plugins.rabbitmq.system import SYSTEM
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
     from aiormq.connection import TransportFactory
     from yarl import URL
 
-SCHEMES = {"amqp": 5672, "amqps": 5671}
 RESPONSE_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
 
@@ -37,7 +37,7 @@ class RabbitOptions(PluginOptions, kw_only=True):
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MQ"})] = None
 
     def __post_init__(self) -> None:
-        check_driver_url(self.url, SCHEMES, "amqp://user@host:5672/vhost", self.url_options)
+        check_driver_url(self.url, SYSTEM.ports, "amqp://user@host:5672/vhost", self.url_options)
         require_package("url", "aiormq", "amqp")
 
 
@@ -57,7 +57,7 @@ class RabbitConnection:
             from yarl import URL
 
             url = URL(self._options.url)
-            port = url.port or SCHEMES[url.scheme]
+            port = url.port or SYSTEM.ports[url.scheme]
             host, route = url.raw_host or "", get_route(self._network)
             if route.tls is not None and url.scheme == "amqp":
                 raise build_plain_scheme_error("amqp")

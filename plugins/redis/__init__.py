@@ -1,5 +1,6 @@
 """Redis as source and sink.
 
+    system       describes its URLs to commands, connections and the web page
     connection   the options that all Redis plugins share; connects, explains errors, and converts values
     keys         reads keys by pattern
     streams      reads the entries of a stream

@@ -15,13 +15,13 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.option_kinds import LOGIN
+from plugins.redis.system import SYSTEM
 from plugins.tls import build_plain_scheme_error, create_client_context
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 Client: TypeAlias = "Redis"
-SCHEMES = ("redis", "rediss")
 DEFAULT_PORT = 6379
 URL_OPTIONS = frozenset({
     "client_name", "db", "health_check_interval", "max_connections", "protocol", "retry_on_timeout", "username",
@@ -43,7 +43,7 @@ class RedisOptions(PluginOptions, kw_only=True):
     password: Annotated[Secret | None, about("The password.", {"secret": "CACHE"})] = None
 
     def __post_init__(self) -> None:
-        check_driver_url(self.url, SCHEMES, "redis://user@host:6379/0", URL_OPTIONS)
+        check_driver_url(self.url, SYSTEM.ports, "redis://user@host:6379/0", URL_OPTIONS)
 
 
 class RedisConnection:

@@ -1,7 +1,6 @@
 """Parses the URL of a database, and finds the dialect that its scheme names."""
 
 import functools
-import importlib.metadata
 import logging
 import re
 import ssl
@@ -16,6 +15,7 @@ from collect_node.plugin import CollectError, Retryable
 from collect_node.plugin.context import RaiseAlert
 from collect_node.plugin.types import Field
 from collect_node.schema.connections import TlsFiles
+from plugins.entry_points import read_entry_points
 from plugins.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
 from plugins.sql.database import ALIAS, Database
 from plugins.tls import load_tls_files
@@ -93,9 +93,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
 @functools.cache
 def load_dialects() -> tuple[Dialect, ...]:
     """Load the installed dialects. Our own come first, so no other package can take over their schemes."""
-    points = importlib.metadata.entry_points(group=ENTRY_POINTS)
     dialects = []
-    for point in sorted(points, key=lambda point: (not point.module.startswith("plugins."), point.name)):
+    for point in read_entry_points(ENTRY_POINTS):
         try:
             if not isinstance(dialect := point.load(), Dialect):
                 raise TypeError(f"{point.value} is not a Dialect")

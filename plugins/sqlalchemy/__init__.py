@@ -1,5 +1,6 @@
 """Other SQL databases as source and sink, through SQLAlchemy Core and any driver that the user has installed.
 
+    system      describes its URLs to commands, connections and the web page
     connection  the options that both plugins share; decides what a driver may open, and runs it in a thread
     source      the source
     sink        the sink

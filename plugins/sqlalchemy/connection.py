@@ -16,6 +16,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.options import InvalidOption, Secret, about, check_hosts, require_package
 from plugins import row_security
 from plugins.net import get_route, is_command
+from plugins.sqlalchemy.system import SYSTEM
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 INTERNAL_PREFIX = "_collect_"
-DEFAULT_PORTS = {"firebird": 3050, "mssql": 1433, "oracle": 1521}
 _EXAMPLE_URL = "mssql+pyodbc://collect@erp.example.org/sales?driver=ODBC+Driver+18+for+SQL+Server"
 _PACKAGES = {"firebird": "sqlalchemy-firebird", "db2": "ibm-db-sa", "snowflake": "snowflake-sqlalchemy"}
 _PARAMETERS = (
@@ -172,7 +172,7 @@ class DriverConnection:
         if re.search(r"[;(){}=]", f"{url.username}{url.database}"):  # it could add to the driver's connection string
             raise Permanent("the user and the database in url must not contain any of ;(){}=", code="options")
         if network is not None:
-            await network.check_host(url.host, url.port or DEFAULT_PORTS.get(url.get_backend_name(), 0))
+            await network.check_host(url.host, url.port or SYSTEM.ports.get(url.get_backend_name(), 0))
         return url
 
     def _open_database(self, url: "sa.URL") -> None:

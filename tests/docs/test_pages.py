@@ -18,7 +18,7 @@ from collect_node.plugin.options import OptionProblem
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskFile
 from node.config.config import load_config
-from node.spec.addresses import SCHEMES, get_scheme
+from node.spec.addresses import build_source
 from node.spec.check import SpecChecker
 from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext
@@ -91,7 +91,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         nodes=frozenset({"berlin"}),
         voters=3,
         connections={
-            make_connection_key("default", name): ConnectionInfo(name=name, url=url, plugin=SCHEMES[get_scheme(url)])
+            make_connection_key("default", name): ConnectionInfo(name=name, url=url, plugin=build_source(url)["plugin"])
             for name, url in CONNECTIONS.items()
         },
         programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"}),

@@ -27,7 +27,7 @@ from node.cli import local_connections as local
 from node.cli.access.secrets import Nodes, print_node_results, split_node_names
 from node.cli.failures import OK, UNREACHABLE, CommandError, UsageError, sanitize_text
 from node.cli.output import print_items, print_result, print_warning
-from node.cli.passwords import PASSWORD_SOURCES, prompt_password
+from node.cli.passwords import name_password_sources, prompt_password
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -113,7 +113,7 @@ def add_connection(
 
 def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file: bool) -> ConnectionSpec:
     """Ask for a missing password. One from the usual places goes to the mesh, but is not copied into the own file."""
-    sources = PASSWORD_SOURCES.get(spec.url.partition(":")[0])
+    sources = name_password_sources(spec.url)
     if spec.tls and spec.tls.key and not (given.tls and given.tls.key):
         print("the connection stores the client key from the URL, PGSSLKEY or ~/.postgresql", file=sys.stderr)
     if given.password or re.search(r"://[^/@]*:[^/]*@|[?&]password=", given.url):

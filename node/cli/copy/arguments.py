@@ -25,14 +25,9 @@ from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
+from plugins.systems import find_table_option, load_systems
 
 Table = dict[str, Any]
-TABLE_OPTIONS = {
-    "sql": "table", "postgresql-changes": "table", "mysql-changes": "table",
-    "clickhouse": "table", "sqlalchemy": "table",
-    "mongodb": "collection", "mongodb-changes": "collection",
-}  # fmt: skip
-"""Plugin -> its option that names a table."""
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
 
@@ -127,7 +122,7 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     if arguments.follow or arguments.keep_slot:
         _check_follow(task, arguments, address=connections["sink"].url)
     table = _select_tables(task, arguments, stem)
-    if arguments.tables and sink["plugin"] == "sql" and (arguments.query or source["plugin"] not in TABLE_OPTIONS):
+    if arguments.tables and sink["plugin"] == "sql" and (arguments.query or not find_table_option(source["plugin"])):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
     if arguments.follow and table == PLACEHOLDER and connections["sink"].url == addresses.STANDARD_STREAM:
         task["combine_streams"] = True
@@ -161,8 +156,9 @@ def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> Non
     if not arguments.follow:
         raise UsageError("--keep-slot needs --follow")
     if not addresses.choose_change_source(task["source"]):
+        titles = ", ".join(system.title for system in load_systems().by_name.values() if system.changes)
         raise UsageError(
-            "--follow needs PostgreSQL, MySQL, MariaDB or MongoDB as the source; for other sources, repeat a copy with "
+            f"--follow needs a source with a log of changes ({titles}); for other sources, repeat a copy with "
             "--incremental"
         )
     if address == addresses.STANDARD_STREAM and task["sink"]["plugin"] != "jsonl":
@@ -234,7 +230,7 @@ def _name_source(address: str) -> str:
     """Name the data at an address: its file without suffixes, its folder, its database or its host."""
     if address == addresses.STANDARD_STREAM:
         return "stdin"
-    if addresses.find_server_plugin(addresses.get_scheme(address)):
+    if addresses.find_system(address):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
@@ -246,7 +242,7 @@ def _name_source(address: str) -> str:
 def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     """Tell the source what to read. Returns the name of its only table, or `{stream}` for several."""
     source, tables = task["source"], arguments.tables
-    option = TABLE_OPTIONS.get(source["plugin"])
+    option = find_table_option(source["plugin"])
     if source["plugin"] == "sqlalchemy" and arguments.query:
         raise UsageError("--query does not work through SQLAlchemy; create a view, and name it with --table")
     if source["plugin"] not in ("sql", "sqlalchemy") and (arguments.query or arguments.schema):
@@ -257,7 +253,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         source["sheet"] = ""
     elif source["plugin"] in addresses.LAKE_FORMATS and PLACEHOLDER in source["path"]:
         option = "stream"
-    if option is None or arguments.query:
+    if not option or arguments.query:
         if len(tables) > 1 or any(map(is_stream_pattern, tables)):
             raise UsageError("this source has a single table, so --table can only give it one name, without wildcards")
         source |= {"query": arguments.query} if arguments.query else {}
@@ -271,7 +267,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
         return tables[0]
-    if option == "table" and source["plugin"] not in ("clickhouse", "sqlalchemy"):
+    if source["plugin"] == "sql":
         if not (schema := schema or find_default_schema(source)):
             raise UsageError("the source names no database; add it to the URL, as in mysql://user@host/shop")
         source |= {"schema": schema, "exclude": ["_collect_*"]}
@@ -311,7 +307,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         remedy = "or put {stream} into the name" if arguments.sink_table else "or copy into a folder, such as lake/"
         if PLACEHOLDER not in address:
             raise UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
-    if option := TABLE_OPTIONS.get(sink["plugin"]):
+    if option := find_table_option(sink["plugin"]):
         schema, dot, rest = arguments.sink_table.partition(".")
         has_schemas = (
             "url" in sink or sink.get("engine", SUFFIXES.get(split_suffix(sink.get("path", ""))[0])) == "duckdb"

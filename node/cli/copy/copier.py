@@ -24,7 +24,7 @@ from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import NO_NODE, TERMINAL, Task
 from node.cli.copy import files
-from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS
+from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
@@ -45,6 +45,7 @@ from node.services.tasks.control import explain_acceptance
 from node.services.tasks.store import name_run
 from node.spec.streams import bind_transform, list_all_transforms
 from plugins.registry import Registry
+from plugins.systems import find_table_option
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.storage.durable import replace_file
 
@@ -163,7 +164,7 @@ class Copier:
     def _refuse_own_tables(self) -> None:
         """Raise UsageError if a table would be copied onto itself."""
         source = self._job.task.spec.source
-        if (option := TABLE_OPTIONS.get(source["plugin"])) is None:
+        if not (option := find_table_option(source["plugin"])):
             return
         tables = {stream.name or source.get(option) for stream in self._streams} - {None}
         for sink in self._list_sinks():
@@ -388,7 +389,8 @@ class Copier:
             return CopyFailed(task.reason or "the copy cannot run", "worker-died")
         has_begun = task.run is not None and task.run.records.read > 0
         # The inspection has connected to the source and to such sinks, so their addresses are right.
-        is_inspected = all(sink["plugin"] in (*TABLE_OPTIONS, *FILE_PLUGINS) for sink in self._job.task.spec.sink)
+        sinks = [sink["plugin"] for sink in self._job.task.spec.sink]
+        is_inspected = all(plugin in FILE_PLUGINS or find_table_option(plugin) for plugin in sinks)
         fatal = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
         return next((CopyFailed(reason, code) for code, reason in errors if code in fatal), None)
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
-from node.cli.copy.arguments import FILE_PLUGINS, TABLE_OPTIONS, DraftTask, Table, find_default_schema
+from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default_schema
 from node.cli.copy.messages import CopyFailed, format_problems
 from node.cli.copy.steps import allow_step_programs
 from node.cli.failures import UsageError
@@ -33,6 +33,7 @@ from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, name_stream_folder
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
+from plugins.systems import find_table_option
 
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
@@ -258,10 +259,11 @@ def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
     """Digest what is copied. It is the same for one table and for all, as long as each keeps its name in the sink."""
     source: dict[str, Any] = task.spec.source
     is_lake = PLACEHOLDER in str(source.get("path"))
-    table = source.get("table") or source.get("collection") or (is_lake and source.get("stream")) or PLACEHOLDER
-    names = [sink.get("table") or sink.get("collection") or str(sink.get("path")) for sink in task.spec.sink]
+    table_option = find_table_option(source["plugin"])
+    table = source.get(table_option) or (is_lake and source.get("stream")) or PLACEHOLDER
+    names = [sink.get(find_table_option(sink["plugin"]) or "table") or str(sink.get("path")) for sink in task.spec.sink]
     keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
-    is_renamed = (is_lake or source["plugin"] in TABLE_OPTIONS) and not keeps_names
+    is_renamed = (is_lake or table_option) and not keeps_names
     selection = [source.get(option) for option in ("query", "params", "body")]
     place = "-" if piped else locate_endpoint(source)
     return files.hash_value([place, selection, task.spec.range, [table, names] if is_renamed else None])

@@ -153,7 +153,7 @@ class JobRun:
                 await self.control.wait_interruptibly(self._warm_plugins)
                 return {"state": "done"}
             case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
-                self._step = f"connection {self.plugins.spec.source['connection']}"
+                self._step = f"connection {probe.get_probed_table(self.plugins.spec)['connection']}"
                 return {"state": "done", "notes": msgspec.to_builtins(await probe.probe_connection(self.plugins))}
             case "try":
                 self._step = f"source {self.plugins.source}"

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Source, Stream
+from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Source, Stream, Verifiable
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
-from node.spec.connections import build_probe_table
+from node.spec.connections import build_probe_table, choose_probe_role
 from plugins.capabilities import require_capability
 from plugins.row_security import HIDDEN_ROWS
 
@@ -42,18 +42,30 @@ _CHANGE_TIME = re.compile(
 def build_probe_job(
     info: ConnectionInfo, run: str = "try", *, isolated: bool = False, streams: bool, schema: str = ""
 ) -> Job:
-    spec = TaskSpec(source=build_probe_table(info, schema), sink=[], tenant=info.tenant, isolated=isolated)
+    table = build_probe_table(info, schema)
+    spec = TaskSpec(source=table, sink=[], tenant=info.tenant, isolated=isolated)
+    if choose_probe_role(info) == "sink":
+        spec = replace(spec, source={"plugin": "bench"}, sink=[table])
     key = JobKey("try", run, "try", LIST if streams else TEST)
     return Job(key=key, tenant=info.tenant, spec=msgspec.json.encode(spec), token=(0, "", 0))
+
+
+def get_probed_table(spec: TaskSpec) -> PluginTable:
+    """Return the table that names the connection, in the spec of a job of `build_probe_job`."""
+    return spec.sink[0] if spec.sink else spec.source
 
 
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     """Run a job of `build_probe_job`. Raises what the plugins raise."""
     lists = plugins.job.key.shard == LIST
+    if lists and plugins.spec.sink:
+        raise Permanent("cannot list its streams, because its system has no source", code="options")
     if lists and plugins.source in ("http", "rabbitmq"):
         raise Permanent("cannot list its streams; name one in a task, and run `collect try`", code="options")
     try:
         async with asyncio.timeout(PROBE_TIMEOUT) as limit:
+            if plugins.spec.sink:
+                return ConnectionTest(note=await _probe_sink(plugins))
             source_class, context = plugins.prepare_source()
             if plugins.source == "http":
                 return ConnectionTest(note=await _request_base_url(context))
@@ -69,6 +81,13 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     if lists:
         return replace(listing, streams=listing.streams[:MAX_STREAMS], note=note)
     return ConnectionTest(note=await _describe_change_capture(plugins), read_only=listing.read_only)
+
+
+async def _probe_sink(plugins: JobPlugins) -> str:
+    """Have the sink describe its destination, which changes nothing there. Returns a note if it cannot."""
+    sink_class, _ = plugins.prepare_sink(0)
+    await plugins.read_sink_content(0)
+    return "" if issubclass(sink_class, Verifiable) else "only its options were checked, because its sink connects only to write"
 
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:
@@ -98,6 +117,8 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
             if plugin != "rabbitmq" or context.options.queue not in str(error):
                 raise
             return ConnectionTest()  # the server has let us look for the queue
+        if type(source).discover is Source.discover:  # the default has not connected
+            await source.check_connection()
         if in_detail and plugin == "sql":
             await _add_sql_details(listing, cast("SqlSource", source))
         elif plugin == "sql":

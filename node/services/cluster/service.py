@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
+from collect_node.plugin import System
 from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOverview
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
@@ -18,6 +19,7 @@ from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from plugins.registry import PluginInfo
+from plugins.systems import load_systems
 
 PROBES = ("/healthz", "/readyz", "/metrics")
 
@@ -87,8 +89,13 @@ class ClusterService(Service):
 
     @get("/v1/plugins", role="viewer", scope="shared", answer_media=(JSON, NDJSON))
     async def list_plugins(self) -> list[PluginInfo]:
-        """List the plugins of this node."""
-        return self.host.registry.describe_all()
+        """List the plugins of this node, and the systems that do not load."""
+        return [*self.host.registry.describe_all(), *load_systems().broken]
+
+    @get("/v1/systems", role="viewer", scope="shared")
+    async def list_systems(self) -> dict[str, System]:
+        """Get the databases and other servers that this node knows, by name, with their URL schemes and plugins."""
+        return load_systems().by_name
 
     @get("/healthz", name="healthz", tag="probes", open=True, strict=False)
     async def check_liveness(self) -> Health:

@@ -1,5 +1,7 @@
-// The sources and destinations of the gallery, and the kinds of connections. Any other plugin gets a generic entry.
+// The sources and destinations of the gallery, and the kinds of connections. The node describes the databases and
+// other servers, in `GET /v1/systems`. Any other plugin gets a generic entry.
 
+import { get } from './api.js';
 import { h, svg } from './dom.js';
 import { formatLabel } from './form.js';
 
@@ -28,20 +30,8 @@ const GLYPHS = {
   terminal: 'M3 5h18v14H3zM7 10l3 2-3 2M13 15h4',
 };
 
-/**
- * The kinds of connections. `logo`: a glyph and a colour. A kind with a `port` has fields for the parts of its URL, and
- * the others have one field with an `example`. `store`: the option, and its schema, that holds the credentials.
- */
-export const CONNECTION_KINDS = {
-  postgresql: { title: 'PostgreSQL', logo: 'elephant blue', schemes: ['postgresql', 'postgres'], port: 5432 },
-  mysql: { title: 'MySQL or MariaDB', logo: 'database teal', schemes: ['mysql', 'mariadb'], port: 3306 },
-  mongodb: { title: 'MongoDB', logo: 'leaf green', schemes: ['mongodb', 'mongodb+srv'], port: 27017 },
-  clickhouse: { title: 'ClickHouse', logo: 'bars amber', schemes: ['clickhouse', 'clickhouses'], port: 8123 },
-  redis: { title: 'Redis', logo: 'layers red', schemes: ['redis', 'rediss'], port: 6379, path: 'Database number' },
-  rabbitmq: { title: 'RabbitMQ', logo: 'queue amber', schemes: ['amqp', 'amqps'], port: 5672, path: 'Virtual host' },
-  duckdb: { title: 'DuckDB', logo: 'duck amber', schemes: ['duckdb'], isFile: true, example: 'shop.duckdb' },
-  sqlite: { title: 'SQLite', logo: 'feather blue', schemes: ['sqlite'], isFile: true, example: 'shop.db' },
-  http: { title: 'HTTP API', logo: 'globe violet', schemes: ['https', 'http'], example: 'https://api.example.org/v1' },
+/** The kinds of connections to file stores. `store`: the option, and its schema, that holds the credentials. */
+const STORE_KINDS = {
   s3: { title: 'S3', logo: 'cloud amber', schemes: ['s3'], example: 's3://bucket/folder', store: ['s3', 'S3'] },
   gcs: {
     title: 'Google Cloud Storage', logo: 'cloud red', schemes: ['gs'], example: 'gs://bucket/folder',
@@ -55,16 +45,46 @@ export const CONNECTION_KINDS = {
     title: 'SFTP', logo: 'terminal grey', schemes: ['sftp'], example: 'sftp://user@host/folder',
     store: ['sftp', 'Sftp'],
   },
-  sqlalchemy: {
-    title: 'Other SQL database', logo: 'database grey', schemes: [], example: 'mssql+pyodbc://user@host/database',
-  },
 };
 
+/**
+ * The kinds of connections, once `loadSystems` has run. `logo`: a glyph and a colour. A kind with a `port` has fields
+ * for the parts of its URL, and the others have one field with an `example`.
+ */
+export const CONNECTION_KINDS = {};
+
 const PLACES = ['s3', 'gcs', 'azure', 'sftp', 'http'];
+const DRIVER_KIND = 'sqlalchemy'; // it takes the schemes that no other system has
+
+let systems = null; // [name, system], in the order of the gallery
+
+/** Ask the node for its systems, once. Call it before anything else in this module. */
+export async function loadSystems() {
+  if (systems) return;
+  const rank = ([name, { changes, table_option: hasTables }]) => 2 * !hasTables + !changes + (name === DRIVER_KIND) / 2;
+  systems = Object.entries(await get('/v1/systems')).sort((first, second) => rank(first) - rank(second));
+  for (const [name, system] of systems) CONNECTION_KINDS[name] = describeKind(system);
+  Object.assign(CONNECTION_KINDS, STORE_KINDS);
+}
+
+function describeKind({ title, icon, colour, ports, path_title: path, example_url: url }) {
+  const [[scheme, port]] = Object.entries(ports);
+  const kind = { title, logo: `${icon} ${colour}`, schemes: Object.keys(ports) };
+  if (port && !url) return { ...kind, port, path: path || undefined };
+  if (!url || url.includes('://')) return { ...kind, example: url || `${scheme}://…` };
+  return { ...kind, isFile: true, example: url.slice(scheme.length + 1) };
+}
 
 /** `changes`: the plugin that follows its log. `tableOption`: the option that names one table. */
-const describeDatabase = (kind, plugin, text, more) =>
-  ({ ...CONNECTION_KINDS[kind], group: 'Databases', plugin, text, kinds: [kind], tableOption: 'table', ...more });
+function describeSystem(role, name, system) {
+  const kind = CONNECTION_KINDS[name];
+  const tableOption = system.table_option || undefined;
+  const group = tableOption ? 'Databases' : 'APIs and queues';
+  const entry = { ...kind, group, plugin: system[role], text: system[`${role}_summary`], kinds: [name], tableOption };
+  if (role === 'source') return { ...entry, changes: system.changes || undefined };
+  if (kind.isFile) return { ...entry, kinds: [], isLocal: true, first: ['path', 'table'], engine: name };
+  return name === 'postgresql' ? { ...entry, first: ['schema'] } : entry;
+}
 
 const describeFile = (plugin, title, logo, text, first = []) =>
   ({ group: 'Files and lakes', plugin, title, logo, text, kinds: PLACES, isLocal: true, first });
@@ -76,15 +96,6 @@ const describeProgram = (plugin, title, text) =>
   ({ group: 'Plugins and programs', plugin, title, logo: 'terminal grey', text, kinds: [] });
 
 const SOURCES = [
-  describeDatabase('postgresql', 'sql', 'Tables, or every change as it happens', { changes: 'postgresql-changes' }),
-  describeDatabase('mysql', 'sql', 'Tables, or every change as it happens', { changes: 'mysql-changes' }),
-  describeDatabase('mongodb', 'mongodb', 'Collections, or every change as it happens', {
-    changes: 'mongodb-changes', tableOption: 'collection',
-  }),
-  describeDatabase('clickhouse', 'clickhouse', 'Tables and views'),
-  describeDatabase('duckdb', 'sql', 'Tables of a database file'),
-  describeDatabase('sqlite', 'sql', 'Tables of a database file'),
-  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more'),
   describeFile('csv', 'CSV', 'grid teal', 'Plain or compressed, with detected types'),
   describeFile('parquet', 'Parquet', 'columns blue', 'Files or partitioned folders'),
   describeFile('excel', 'Excel', 'grid green', 'Sheets of Excel and LibreOffice workbooks', ['sheet']),
@@ -108,15 +119,7 @@ const SOURCES = [
   { ...describeProgram('bench', 'Sample data', 'Generated records, to try things out'), logo: 'grid grey' },
 ];
 
-const IN_A_FILE = { kinds: [], isLocal: true, first: ['path', 'table'] };
 const DESTINATIONS = [
-  describeDatabase('postgresql', 'sql', 'Creates the tables, and keeps their types', { first: ['schema'] }),
-  describeDatabase('mysql', 'sql', 'Creates the tables, and keeps their types'),
-  describeDatabase('duckdb', 'sql', 'A database file for analytics', { ...IN_A_FILE, engine: 'duckdb' }),
-  describeDatabase('mongodb', 'mongodb', 'A collection for each table', { tableOption: 'collection' }),
-  describeDatabase('clickhouse', 'clickhouse', 'Creates the tables, and keeps their types'),
-  describeDatabase('sqlite', 'sql', 'A small database file', { ...IN_A_FILE, engine: 'sqlite' }),
-  describeDatabase('sqlalchemy', 'sqlalchemy', 'SQL Server, Oracle and more'),
   describeFile('parquet', 'Parquet', 'columns blue', 'Typed files in a folder or a bucket'),
   describeFile('delta', 'Delta Lake', 'delta teal', 'Lake tables with upserts and deletes'),
   describeFile('iceberg', 'Iceberg', 'iceberg blue', 'Lake tables with upserts and deletes'),
@@ -132,7 +135,11 @@ const DESTINATIONS = [
 
 /** List the gallery for 'source' or 'sink'. Each entry has the `info` of its plugin, from `GET /v1/plugins`. */
 export function listEntries(role, plugins) {
-  const known = role === 'source' ? SOURCES : DESTINATIONS;
+  const listed = role === 'source' ? SOURCES : DESTINATIONS;
+  const described = systems.map(([name, system]) => describeSystem(role, name, system))
+    .filter(({ plugin }) => plugin && !listed.some((entry) => entry.plugin === plugin));
+  const known = [...described.filter(({ tableOption }) => tableOption), ...listed,
+    ...described.filter(({ tableOption }) => !tableOption)];
   const installed = plugins.filter(({ kind }) => kind === role);
   const covered = new Set([...known.flatMap(({ plugin, changes }) => [plugin, changes]), role === 'sink' && 'sqlite']);
   const others = installed.filter(({ name }) => !covered.has(name)).map(({ name, description }) =>
@@ -140,20 +147,21 @@ export function listEntries(role, plugins) {
   return [...known.filter(({ group }) => group !== 'Plugins and programs'), ...others,
     ...known.filter(({ group }) => group === 'Plugins and programs')]
     .map((entry) => ({ ...entry, info: installed.find(({ name }) => name === entry.plugin) }))
-    .filter(({ info }) => info);
+    .filter(({ info }) => info)
+    .map((entry) => ({ ...entry, text: entry.text || entry.info.description }));
 }
 
 /** Return the key in `CONNECTION_KINDS` for the URL of a connection. */
 export function findKind(url) {
   const scheme = url.split(':')[0].toLowerCase();
-  return Object.keys(CONNECTION_KINDS).find((kind) => CONNECTION_KINDS[kind].schemes.includes(scheme)) ?? 'sqlalchemy';
+  return Object.keys(CONNECTION_KINDS).find((kind) => CONNECTION_KINDS[kind].schemes.includes(scheme)) ?? DRIVER_KIND;
 }
 
 /** Draw the icon of an entry of the gallery, or of a kind of connection. */
 export function drawLogo({ logo }) {
   const [glyph, colour] = logo.split(' ');
   return h('span.logo', { 'data-colour': colour },
-    svg('svg', { class: 'icon', viewBox: '0 0 24 24', 'aria-hidden': 'true' }, svg('path', { d: GLYPHS[glyph] })));
+    svg('svg', { class: 'icon', viewBox: '0 0 24 24', 'aria-hidden': 'true' }, svg('path', { d: GLYPHS[glyph] ?? GLYPHS.plugin })));
 }
 
 /** Draw a button of a gallery. */

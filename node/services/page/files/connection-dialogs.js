@@ -85,7 +85,8 @@ export async function openEditor(connection) {
 /** Whether the credentials of a connection are a single password. Others are changed in the editor. */
 export function hasPassword({ url }) {
   const kind = findKind(url);
-  return Boolean(CONNECTION_KINDS[kind].port) || kind === 'sqlalchemy';
+  const { isFile, store } = CONNECTION_KINDS[kind];
+  return !(isFile || store || kind === 'http');
 }
 
 /** Ask for a new password. Resolves to the result of the test, if it has passed. */

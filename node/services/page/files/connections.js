@@ -2,7 +2,7 @@
 
 import { button, confirmed, control, say } from './act.js';
 import { Problem, get, remove } from './api.js';
-import { CONNECTION_KINDS, drawLogo, findKind } from './catalog.js';
+import { CONNECTION_KINDS, drawLogo, findKind, loadSystems } from './catalog.js';
 import { hasPassword, openEditor, openNewConnection, openPasswordChange } from './connection-dialogs.js';
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
@@ -33,7 +33,7 @@ function linkConnection({ name, tenant }, mesh) {
 
 /** Show all connections, or the one that the address names. */
 export async function connections({ ref, query, mesh }) {
-  const [all] = await Promise.all([get('/v1/connections'), refreshUsage()]);
+  const [all] = await Promise.all([get('/v1/connections'), refreshUsage(), loadSystems()]);
   if (!ref) return drawList(all, mesh);
   const tenant = query.get('tenant') ?? mesh.tenant ?? 'default';
   const connection = all.find((each) => each.name === ref && each.tenant === tenant);

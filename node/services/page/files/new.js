@@ -1,6 +1,7 @@
 // The wizard that creates a task. It keeps the draft, shows the step that the address names, and the matching TOML.
 
 import { Problem, get } from './api.js';
+import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
 import { restoreDraft, saveDraft } from './draft-storage.js';
 import { buildTask, createDraft, hasTables } from './draft.js';
@@ -33,7 +34,8 @@ export async function newTask({ ref = '', mesh }) {
     return [card(null, emptyState('tasks', 'You cannot create tasks', 'Ask an admin for the role operator.'))];
   }
   if (!wizard || wizard.isFinished || wizard.user !== `${mesh.role}@${mesh.tenant}`) {
-    const created = new Wizard(mesh, await get('/v1/plugins'));
+    const [plugins] = await Promise.all([get('/v1/plugins'), loadSystems()]);
+    const created = new Wizard(mesh, plugins);
     await created.readConnections();
     if (!wizard) restoreDraft(created);
     if (!wizard || wizard.isFinished || wizard.user !== created.user) wizard = created; // or another refresh was first

@@ -12,11 +12,10 @@ import {
   nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
 } from './task-parts.js';
 
-/** Sources that are asked for their columns as soon as a stream is opened. Others could have side effects. */
-const DATABASES = /^(sql|sqlalchemy|clickhouse|mongodb|delta|iceberg|.*-changes)$/;
 const READ_MODES = { full: 'Everything', incremental: 'New rows', range: 'A range', changes: 'The change log' };
 const WRITE_MODES = { append: 'Appends', upsert: 'Updates by key', replace: 'Replaces the copy' };
 
+let tableSources = null; // asked for their columns when a stream is opened; other sources could have side effects
 let sample = { key: '' }; // the columns of the open stream, as the source has them now: {key, result, error}
 
 /** Show all streams, or the one that the query names. */
@@ -27,6 +26,7 @@ export async function renderStreams({ task, query, refresh }) {
   ]);
   const chosen = streams.length === 1 ? streams[0] : streams.find(({ name }) => name === query.get('name'));
   if (!chosen) return card(null, renderStreamTable(task, streams, comparison));
+  tableSources ??= (await get('/v1/plugins')).filter((plugin) => plugin.reads_tables).map(({ name }) => name);
   return [
     streams.length > 1 && h('a', { href: taskAddress(task, 'streams') }, '← All streams'),
     renderStream(task, chosen, comparison),
@@ -142,7 +142,7 @@ async function readSample(task, stream) {
 
 function renderSchema(task, stream, refresh) {
   const isSampled = () => sample.key === makeSampleKey(task, stream);
-  if (!isSampled() && hasRole('operator') && DATABASES.test(task.spec.source.plugin)) {
+  if (!isSampled() && hasRole('operator') && tableSources.includes(task.spec.source.plugin)) {
     readSample(task, stream).then(refresh);
   }
   const { result, error } = isSampled() ? sample : {};
