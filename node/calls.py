@@ -205,8 +205,16 @@ class ListConcerns(Call[list[Concern]], name="concerns"):
     """Alerts -> cluster: list what is wrong with members and copies."""
 
 
-class ListTaskProblems(Call[list[AlertGroup] | None], name="task-problems"):
-    """Cluster -> alerts: list what the last scan of this node's tasks has found; None before the first scan."""
+class TaskScan(msgspec.Struct):
+    """What a scan of tasks has found. `fresh`, `compared`: the numbers of tasks, as in `DataVerdict`."""
+
+    problems: list[AlertGroup] = []
+    fresh: int = 0
+    compared: int = 0
+
+
+class ReadTaskScan(Call[TaskScan | None], name="task-scan"):
+    """Cluster -> alerts: report what the last scan of this node's tasks has found; None before the first scan."""
 
     tenant: str | None
 

@@ -227,6 +227,8 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
 
 def _format_states(cluster: Cluster) -> str:
     counts = [f"{cluster.tasks[state]:,} {state}" for state in TASK_STATES if cluster.tasks.get(state)]
+    if cluster.verdict is not None:
+        counts.insert(0, f"{cluster.verdict.headline}.")
     return "  ".join([*counts, f"{format_count(cluster.sites, 'site')} (:sites)"] if cluster.sites else counts)
 
 

@@ -131,6 +131,36 @@ class TaskLag(msgspec.Struct, kw_only=True, order=True):
     name: str
 
 
+VerdictTone = Literal["good", "idle", "paused", "warning", "failed"]
+
+
+class DataCheck(msgspec.Struct, kw_only=True):
+    """One check of the data, and the number of `tasks` that fail it. `problems` are ids of those in the overview."""
+
+    id: str
+    title: str
+    tone: VerdictTone
+    tasks: int
+    problems: list[str] = []
+
+
+class DataVerdict(msgspec.Struct):
+    """Whether the data is complete and fresh: in a `label` of a few words, and in a `headline` with its `detail`.
+
+    - `checks`: all checks, the most serious first.
+    - `compared_tasks`: the tasks whose last comparison of all rows found the copy equal to its source.
+    - `fresh_tasks`: the tasks that keep to their schedule, or follow a log within the allowed lag.
+    """
+
+    tone: VerdictTone
+    label: str
+    headline: str
+    detail: str
+    checks: list[DataCheck] = []
+    compared_tasks: int = 0
+    fresh_tasks: int = 0
+
+
 class Cluster(msgspec.Struct, kw_only=True):
     """The mesh as the answering `node` sees it.
 
@@ -138,6 +168,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     - `warnings`: the concerns of `health`, as sentences.
     - `tenant`: the tenant of your token. If it is set, all numbers cover only this tenant.
     - `sites`: the number of sites, in any state.
+    - `verdict`: whether the data is complete and fresh.
     """
 
     id: str
@@ -153,6 +184,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     health: MeshHealth | None = None
     tenant: str | None = None
     sites: int = 0
+    verdict: DataVerdict | None = None
 
 
 class MeshOverview(Cluster, kw_only=True):
@@ -160,7 +192,7 @@ class MeshOverview(Cluster, kw_only=True):
     `history_step` seconds.
 
     - `role`: the role of your token.
-    - `problems`: what the latest scan of all tasks has found, by node and cause. Besides the causes of alerts, it has
+    - `problems`: what the latest scan of all tasks has found, by cause. Besides the causes of alerts, it has
       those that raise none: the rules "stopped" (streams), "warning" (of the last run), and "diff" for a requested
       comparison.
     - `scanned`: every live node has scanned its tasks and has answered, so `problems` is complete.

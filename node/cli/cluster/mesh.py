@@ -120,6 +120,7 @@ def _format_cluster_summary(cluster: Cluster) -> str:
     return format_pairs(
         {
             "health": cluster.health and f"{cluster.health.state}: {cluster.health.summary}",
+            "data": cluster.verdict and f"{cluster.verdict.headline}. {cluster.verdict.detail}",
             "mesh": cluster.id,
             "answered by": next((node.name for node in cluster.nodes if node.id == cluster.node), cluster.node),
             "tasks": tasks,

@@ -147,12 +147,16 @@ class LiveTask:
         due_ms = self.run.request.at_ms if self.run else min(self.due_times, default=None)
         if due_ms is None or self.desired.paused:
             return None
+        overrun = (wall_ms - due_ms) / 1000 - (self.predict_allowed_seconds() or math.inf)
+        return round(overrun, 3) if overrun > 0 else None
+
+    def predict_allowed_seconds(self) -> float | None:
+        """Return the seconds from when a run is due until it is late. None without a deadline or a forecast."""
         expect = self.effective.spec.expect
         allowed = expect.deadline
         if allowed is None and expect.anomalies and self.scheduled and (seconds := self.past.predict_duration()):
-            allowed = 1.5 * seconds.high + LATE_GRACE_SECONDS + self.delay_ms / 1000
-        overrun = (wall_ms - due_ms) / 1000 - (allowed or math.inf)
-        return round(overrun, 3) if overrun > 0 else None
+            return 1.5 * seconds.high + LATE_GRACE_SECONDS + self.delay_ms / 1000
+        return allowed
 
     @property
     def priority(self) -> int:

@@ -3,6 +3,7 @@
     settings   receivers, rules and waiting times
     symptoms   what is wrong with one task; groups of symptoms with one cause
     scan       looks at the tasks that this node stewards
+    checked    the tasks that a scan has found fresh, or equal to their source
     stalls     finds tasks that no node can run, and runs that make no progress
     change_lag finds tasks that are far behind a log, and measures their replication slots
     sites      the problems of sites

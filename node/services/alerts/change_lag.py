@@ -81,6 +81,16 @@ class ChangeWatcher:
                 yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
                 yield from _find_stopped_tables(task, changes)
 
+    def list_fresh_tasks(self) -> Iterator[LiveTask]:
+        """Yield the running tasks whose tables all follow the log, within the allowed lag."""
+        limit = self._host.settings.get(SLOT_LAG)
+        for task in self._list_tasks():
+            changes = describe_changes(task, read_wall_ms())
+            if task.run is None or task.desired.paused or changes is None or changes.tables:
+                continue
+            if changes.lag_s is not None and changes.lag_s <= limit:
+                yield task
+
     async def run(self) -> None:
         while True:
             await asyncio.sleep(MEASURE_SECONDS)

@@ -16,6 +16,7 @@ from node.error_summary import normalize_error
 from node.problems import Refused
 from node.service import ServiceHost
 from node.services.alerts.change_lag import ChangeWatcher
+from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.raised import PluginAlerts
 from node.services.alerts.settings import RULES, WAIT
 from node.services.alerts.stalls import StallDetector
@@ -49,23 +50,33 @@ class SymptomScanner:
         self.changes = ChangeWatcher(host)
         self.groups: list[AlertGroup] | None = None
         self.notices: list[AlertGroup] = []
+        self.checked = CheckedTasks()
         self._lagging: dict[str, list[TaskLag]] = {}
-        self._ended: dict[int, tuple[object, list[Symptom]]] = {}
-        """Slot -> the state in which it was read, and the symptoms of its tasks that have ended."""
+        self._ended: dict[int, tuple[object, list[Symptom], CheckedTasks]] = {}
+        """Slot -> the state in which it was read, and the findings about its tasks that have ended."""
 
     async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
         await self.stalls.begin_scan()
         all_symptoms, spent, began = [*self._scan_node(), *self.raised.list_symptoms()], 0.0, time.thread_time()
-        for symptoms in self._scan_tasks():
+        checked = CheckedTasks()
+        for symptoms in self._scan_tasks(checked):
             all_symptoms += (at for at in symptoms if at.cause != DIFFERENT or not self._is_refuted(at))
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
                 spent, began = spent + took, time.thread_time()
         all_symptoms += self.changes.list_symptoms()
+        checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
+        checked.drop_deleted(self._find_task)
+        self.checked = checked
         self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
         self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
+
+    def _find_task(self, task_id: TaskId) -> LiveTask | None:
+        with contextlib.suppress(Refused):
+            return self.changes.open_task(task_id)
+        return None
 
     def _is_refuted(self, difference: Symptom) -> bool:
         """Check whether a requested comparison has settled what a scheduled one found, or the other way round."""
@@ -96,7 +107,7 @@ class SymptomScanner:
                 example = AlertExample(name, f"{free >> 20:,} MiB are free")
                 yield Symptom(None, title, rule.condition, example, rule.severity)
 
-    def _scan_tasks(self) -> Iterator[list[Symptom]]:
+    def _scan_tasks(self, checked: CheckedTasks) -> Iterator[list[Symptom]]:
         """Yield the symptoms in small steps, so that the caller can let other work run in between."""
         settings, scheduler = self._host.settings, self._core.scheduler
         rules, linger = settings.get_all_values(RULES), 3 * settings.get(WAIT) + 3
@@ -113,7 +124,9 @@ class SymptomScanner:
                 yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
                 self.changes.watch_task(task)
+                checked.note_task(task, read_wall_ms())
             yield from self._scan_ended_tasks(ledger, frozenset(live))
+            checked.compared |= self._ended[slot][2].compared
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
@@ -122,16 +135,19 @@ class SymptomScanner:
     def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
         state = (dict(ledger.heads), live, read_wall_ms() // 3_600_000)
-        read_in, cached = self._ended.get(ledger.slot, (None, []))
+        read_in, cached, _ = self._ended.get(ledger.slot, (None, [], None))
         if read_in != state:
             cached = []
-            for symptoms in self._check_ended_tasks(ledger, live):
+            checked = CheckedTasks()
+            for symptoms in self._check_ended_tasks(ledger, live, checked):
                 cached += symptoms
                 yield []
-            self._ended[ledger.slot] = state, cached
+            self._ended[ledger.slot] = state, cached, checked
         yield cached
 
-    def _check_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
+    def _check_ended_tasks(
+        self, ledger: Ledger, live: frozenset[tuple[str, int]], checked: CheckedTasks
+    ) -> Iterator[list[Symptom]]:
         """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run.
 
         The first check of a slot also finds the older tasks that have captured changes.
@@ -152,6 +168,8 @@ class SymptomScanner:
                     symptoms += find_dead_letters(live_task)
                     self.changes.watch_task(live_task)
                     symptoms += find_symptoms(live_task, {}, now_ms=read_wall_ms(), linger=0) if is_recent else ()
+                    if is_recent:
+                        checked.note_task(live_task, read_wall_ms())
                 yield symptoms
 
     def _list_batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:

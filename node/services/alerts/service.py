@@ -9,7 +9,7 @@ from structlog import get_logger
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from node.calls import ListLaggingTasks, ListTaskProblems, handles
+from node.calls import ListLaggingTasks, ReadTaskScan, TaskScan, handles
 from node.service import Metric, Service, ServiceHost
 from node.services.alerts.lifecycle import limit_causes
 from node.services.alerts.messages import to_concern
@@ -70,11 +70,12 @@ class AlertService(Service):
         return self._scan.list_lagging_tasks(call.tenant)
 
     @handles
-    async def _list_task_problems(self, call: ListTaskProblems) -> list[AlertGroup] | None:
+    async def _report_task_scan(self, call: ReadTaskScan) -> TaskScan | None:
         if self._scan.groups is None:
             return None
         groups = [group for group in (*self._scan.groups, *self._scan.notices) if call.tenant in (None, group.tenant)]
-        return list(limit_causes((group for group in groups if group.examples[0].task), ()).values())
+        problems = limit_causes((group for group in groups if group.examples[0].task), ())
+        return self._scan.checked.build_scan(list(problems.values()), call.tenant)
 
     async def run(self) -> None:
         try:

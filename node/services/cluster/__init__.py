@@ -4,6 +4,7 @@ service.py       /v1/cluster, /v1/plugins, /v1/systems and the probes
 overview.py      the status of this node and of all together
 tenant_view.py   the same as a tenant sees it
 health.py        one verdict on the mesh, with remedies
+verdict.py       one verdict on the data: is it complete and fresh?
 metrics.py       the numbers for Prometheus
 nodes.py         /v1/nodes: pauses, resumes, drains and forgets a node
 """

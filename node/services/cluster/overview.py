@@ -153,6 +153,12 @@ class ClusterOverview:
             health=health,
         )
 
+    def has_all_stewards(self) -> bool:
+        """Check that each slot has a steward. The tasks of a slot without one are neither counted nor scanned."""
+        members = [member for member in self.core.ownership.members.values() if member.state is not MemberState.LEFT]
+        regions = {member.meta.region for member in members if "store" in (member.meta.roles or NODE_ROLES)}
+        return all(None not in self.core.list_region_stewards(region) for region in regions)
+
     def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
         return self._build_node(node, answer, self._count_stewarded_slots())
 

@@ -10,7 +10,7 @@ from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOvervie
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
-from node.calls import CountSites, ListSiteProblems, ListTaskProblems
+from node.calls import CountSites, ListSiteProblems, ReadTaskScan, TaskScan
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
@@ -18,6 +18,7 @@ from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
+from node.services.cluster.verdict import judge_data, merge_scans
 from plugins.registry import PluginInfo
 from plugins.systems import load_systems
 
@@ -54,26 +55,39 @@ class ClusterService(Service):
 
     @get("/v1/cluster", role="viewer", scope="tenant")
     async def read_cluster(self, caller: Caller) -> Cluster:
-        """Get the members, slots, task counts and throughput of the mesh."""
-        mesh, tenant = self._nodes.overview, caller.tenant
-        cluster = await (mesh.fetch_cluster() if tenant is None else self._tenants.fetch_overview(tenant))
-        cluster.sites = await self.host.rpc.call_local(CountSites(tenant))
+        """Get the members, slots, task counts and throughput of the mesh, and the verdict on its data."""
+        cluster, (scan, is_scanned) = await asyncio.gather(self._fetch_cluster(caller), self._fetch_scan(caller))
+        cluster.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
+        cluster.verdict = judge_data(cluster.tasks, scan, is_scanned=is_scanned)
         return cluster
+
+    async def _fetch_cluster(self, caller: Caller) -> Cluster:
+        if caller.tenant is None:
+            return await self._nodes.overview.fetch_cluster()
+        return await self._tenants.fetch_overview(caller.tenant)
+
+    async def _fetch_scan(self, caller: Caller) -> tuple[TaskScan, bool]:
+        """Fetch what all nodes have found in the tasks that the caller may see, and whether that covers them all."""
+        scans, at_sites = await asyncio.gather(
+            self.host.ask_live_nodes(ReadTaskScan(caller.tenant)),
+            self.host.rpc.call_local(ListSiteProblems(caller.tenant)),
+        )
+        is_scanned = None not in scans.values() and self._nodes.overview.has_all_stewards()
+        return merge_scans([*filter(None, scans.values()), TaskScan(at_sites)]), is_scanned
 
     @get("/v1/overview", role="viewer", scope="tenant")
     async def read_overview(self, caller: Caller) -> MeshOverview:
         """Get the same as /v1/cluster, plus recent throughput, the problems of tasks, and those furthest behind."""
         mesh = self._nodes.overview
         reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
-        asking = self.host.ask_live_nodes(ListTaskProblems(caller.tenant))
-        overview, lagging, problems, at_sites = await asyncio.gather(
-            reading,
-            mesh.fetch_lagging_tasks(caller.tenant),
-            asking,
-            self.host.rpc.call_local(ListSiteProblems(caller.tenant)),
+        overview, lagging, (scan, is_scanned) = await asyncio.gather(
+            reading, mesh.fetch_lagging_tasks(caller.tenant), self._fetch_scan(caller)
         )
-        overview.behind, overview.role, overview.scanned = lagging, caller.role, None not in problems.values()
-        overview.problems = [group for groups in (*problems.values(), at_sites) for group in groups or ()]
+        overview.behind = lagging
+        overview.role = caller.role
+        overview.scanned = is_scanned
+        overview.problems = scan.problems
+        overview.verdict = judge_data(overview.tasks, scan, is_scanned=is_scanned)
         overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         return overview
 
@@ -83,7 +97,7 @@ class ClusterService(Service):
 
         The status is 503 if some tasks cannot continue, so that a probe need not read the body.
         """
-        health = (await self.read_cluster(caller)).health
+        health = (await self._fetch_cluster(caller)).health
         assert health is not None
         return Reply(health, status=503 if health.state == "failing" else 200)
 

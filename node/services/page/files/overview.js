@@ -10,7 +10,7 @@ import { renderTemporarySettings } from './settings.js';
 import { bar, card, count, formatError, number, pageTitle, prose, state, table, when } from './show.js';
 import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
 import { renderThroughput } from './throughput.js';
-import { countTasks, judgeData, judgeNodes, runChecks } from './verdict.js';
+import { countTasks, judgeNodes, listChecks } from './verdict.js';
 
 const MAX_NAMES = 5; // in one problem
 const MAX_ROWS = 6;
@@ -35,11 +35,11 @@ const renderCheck = ({ id, title, tone, tasks }, chosen) => {
 };
 
 const renderVerdict = (mesh, checks, chosen) => {
-  const { tone, headline, detail } = judgeData(mesh);
+  const { tone, headline, detail } = mesh.verdict;
   return h('section.card.verdict', null,
     h('header', { 'data-state': tone },
       icon(VERDICT_ICONS[tone]),
-      h('div', null, h('h2', null, headline), h('p.quiet', null, detail))),
+      h('div', null, h('h2', null, headline), h('p.quiet', null, prose(detail)))),
     h('div.checks', null, checks.map((check) => renderCheck(check, chosen))));
 };
 
@@ -144,7 +144,7 @@ export const overview = async ({ mesh, query }) => {
     renderThroughput(mesh, query),
     !mesh.tenant && renderTemporarySettings(),
   ]);
-  const checks = runChecks(mesh);
+  const checks = listChecks(mesh);
   const chosen = checks.find(({ id, tasks }) => tasks && id === query.get('check'));
   const data = () => [
     renderVerdict(mesh, checks, chosen?.id),
