@@ -25,7 +25,6 @@
 The node uses these modules to find and configure any plugin:
 
     registry         finds the installed plugins by kind and name
-    systems          finds the installed systems by the scheme of a URL; each folder describes its own in `system.py`
     entry_points     reads the entry points of the installed packages
     option_decoding  decodes a plugin's options, reports all errors at once, and resolves secrets
     reference        describes options for `collect plugins show` and for the documentation

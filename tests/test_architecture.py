@@ -28,7 +28,7 @@ IMPURE_MODULES = {
 ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
-    "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
+    "node.systems", "node.spec", "node.config", "node.security", "node.transport", "node.membership", "node.core",
     "node.backup", "node.remote", "node.execution", "node.runtime", "node.api", "node.service", "node.source_slots",
     "node.services", "tui", "node.check", "node.app", "node.cli", "node.__main__",
 )  # fmt: skip
@@ -221,8 +221,10 @@ def test_the_tui_speaks_http_only() -> None:
 
 def test_the_plugin_example_needs_the_api_only() -> None:
     """A third party's package builds on `collect_node.plugin` alone."""
-    known = ("collect_node.plugin", "collect_example", "plugins.starter", "msgspec", "pytest")
-    for path in list_sources(EXAMPLE) + list_sources(ROOT / "plugins" / "starter"):
+    known = ("collect_node.plugin", "collect_example", "collect_acme", "plugins.starter", "msgspec", "pytest")
+    for path in (
+        list_sources(EXAMPLE) + list_sources(EXAMPLE.with_name("acme")) + list_sources(ROOT / "plugins" / "starter")
+    ):
         wrong = [
             f"{m}.{n}"
             for m, n in list_imports(path)

@@ -25,8 +25,8 @@ from node.cli.failures import UsageError
 from node.cli.output import print_warning
 from node.cli.text_files import read_text_file
 from node.spec.addresses import DATABASE_FILES, find_system, uses_sqlalchemy
+from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.systems import load_systems
 
 POSTGRESQL_SOCKET_FOLDERS = ("/var/run/postgresql", "/run/postgresql", "/tmp")  # noqa: S108 -- libpq's default
 MYSQL_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/lib/mysql/mysql.sock", "/tmp/mysql.sock")  # noqa: S108 -- as above

@@ -9,8 +9,8 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from collect_node.plugin import System
+from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.systems import load_systems
 
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""

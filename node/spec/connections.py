@@ -26,10 +26,10 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
+from node.systems import load_systems
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.option_decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
 from plugins.registry import PluginRegistry
-from plugins.systems import load_systems
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
 """Keys of a bound table that are not options of its plugin."""
@@ -224,8 +224,8 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
         problem = error.problems[0]
         option = problem.pointer.split("/")[1] if problem.pointer else "url"
         if option not in (*table, "url", "path", "password"):
-            remedy = f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System"
-            raise InvalidOption("url", f"cannot be tested without the option {option}", remedy=remedy) from None
+            advice = f"give it a default in the plugin {table['plugin']}, or add it to probe_options of its System"
+            raise InvalidOption("url", f"cannot be tested without the option {option}", remedy=advice) from None
         field = "url" if problem.pointer in ("/url", "/path") else f"options{problem.pointer}"
         remedy = None if "secret" in (problem.remedy or "").lower() else problem.remedy
         raise InvalidOption(field, problem.message, allowed=problem.allowed, remedy=remedy) from None

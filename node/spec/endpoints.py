@@ -6,7 +6,7 @@ from typing import Any
 
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task, TaskEndpoint
-from plugins.systems import load_systems
+from node.systems import load_systems
 
 _PLUGIN_TITLES = {
     "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",

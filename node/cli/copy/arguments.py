@@ -23,9 +23,9 @@ from node.spec.addresses import SUFFIXES, split_suffix
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
+from node.systems import find_table_option, load_systems
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
-from plugins.systems import find_table_option, load_systems
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")

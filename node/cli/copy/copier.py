@@ -44,8 +44,8 @@ from node.problems import Refused
 from node.services.tasks.control import explain_acceptance
 from node.services.tasks.store import name_run
 from node.spec.streams import bind_transform, list_all_transforms
+from node.systems import find_table_option
 from plugins.registry import Registry
-from plugins.systems import find_table_option
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.storage.durable import replace_file
 

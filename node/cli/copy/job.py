@@ -31,9 +31,9 @@ from node.spec.model import SpecContext, split_path
 from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, name_stream_folder
+from node.systems import find_table_option
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
-from plugins.systems import find_table_option
 
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",

@@ -87,7 +87,7 @@ async def _probe_sink(plugins: JobPlugins) -> str:
     """Have the sink describe its destination, which changes nothing there. Returns a note if it cannot."""
     sink_class, _ = plugins.prepare_sink(0)
     await plugins.read_sink_content(0)
-    return "" if issubclass(sink_class, Verifiable) else "only its options were checked, because its sink connects only to write"
+    return "" if issubclass(sink_class, Verifiable) else "its sink has started, but has not looked at any table"
 
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:

@@ -19,8 +19,8 @@ from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, merge_scans
+from node.systems import load_systems
 from plugins.registry import PluginInfo
-from plugins.systems import load_systems
 
 PROBES = ("/healthz", "/readyz", "/metrics")
 
@@ -68,10 +68,9 @@ class ClusterService(Service):
 
     async def _fetch_scan(self, caller: Caller) -> tuple[TaskScan, bool]:
         """Fetch what all nodes have found in the tasks that the caller may see, and whether that covers them all."""
-        scans, at_sites = await asyncio.gather(
-            self.host.ask_live_nodes(ReadTaskScan(caller.tenant)),
-            self.host.rpc.call_local(ListSiteProblems(caller.tenant)),
-        )
+        asking = self.host.ask_live_nodes(ReadTaskScan(caller.tenant))
+        asking_sites = self.host.rpc.call_local(ListSiteProblems(caller.tenant))
+        scans, at_sites = await asyncio.gather(asking, asking_sites)
         is_scanned = None not in scans.values() and self._nodes.overview.has_all_stewards()
         return merge_scans([*filter(None, scans.values()), TaskScan(at_sites)]), is_scanned
 

@@ -13,9 +13,9 @@ from node.cli.passwords import complete_connection
 from node.spec.addresses import InvalidAddress, build_sink, build_source
 from node.spec.connections import build_connection, choose_plugin, list_servers
 from node.spec.endpoints import describe_endpoint
+from node.systems import find_table_option, load_systems
 from plugins.registry import Registry
 from plugins.sql.url import load_dialects
-from plugins.systems import find_table_option, load_systems
 
 MODULE = """
 from collect_node.plugin import AppendSink, PluginOptions, Secret, System
@@ -114,7 +114,7 @@ def test_the_sql_dialects_have_the_schemes_and_ports_of_their_systems() -> None:
 def test_loading_the_systems_imports_no_plugin_and_no_driver() -> None:
     script = """
 import sys
-from plugins.systems import load_systems
+from node.systems import load_systems
 before = set(sys.modules)
 assert not load_systems().broken
 print(*(set(sys.modules) - before))
