@@ -1,0 +1,1 @@
+"""The toy warehouse Acme, for collect-node."""
