@@ -66,7 +66,7 @@ async def test_the_page_adds_a_connection_and_a_task_that_uses_it(port: int, tmp
     with closing(RunningNode(tmp_path)) as node:
         node.run(wait_until_ready(node.app))
         async with AsyncClient([node.url]) as client, launch_chromium() as browser, new_tab(browser) as tab:
-            tab.page.set_default_timeout(30_000)
+            tab.page.set_default_timeout(20_000)
             await client.add_connection("wrong", f"acme://me:guess@127.0.0.1:{port}/sales")
             with pytest.raises(ProblemError, match="the password is wrong"):
                 await client.test_connection("wrong")
@@ -75,11 +75,11 @@ async def test_the_page_adds_a_connection_and_a_task_that_uses_it(port: int, tmp
             await tab.page.locator(".gallery-card", has_text="Plain or compressed").click()
             await tab.fill("/source/path", "orders.csv")
             await tab.click("Test and continue")
-            await tab.click("Continue")
             await tab.page.locator(".gallery-card", has_text="toy warehouse Acme").click()
             await tab.fill("/url", f"acme://me:sesame@127.0.0.1:{port}/sales")
             await tab.page.keyboard.press("Tab")
             await tab.click("Test and continue")
+            await tab.click("Continue")
             await tab.click("Start the task")
             await tab.page.wait_for_url("**/#/tasks/*")
             task = await wait_for_task(client, "orders-to-sales")

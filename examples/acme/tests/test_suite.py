@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from collect_acme.server import serve_folder
 from collect_acme.sink import AcmeSink
-from collect_node.plugin.table_suite import CASES, TableTarget, check_table_sink
 
 from collect_node.plugin import Record, Schema
+from collect_node.plugin.table_suite import CASES, TableTarget, check_table_sink
 
 DECLARATIONS = {"int32": "INT32", "int64": "INTEGER", "text": "TEXT", "json": "JSON TEXT"}
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node.plugin import CollectError
+from collect_node.plugin import CollectError, Verifiable
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import TaskSpec
@@ -321,6 +321,8 @@ class Copier:
             if not any(
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._list_sinks()
             ):
+                if self._may_remember_first_run():
+                    await node.write_commands([*self._abandon_open_run(), StartRun(self._name_run("run"))])
                 return
         current = reader.effective.generation if reader else 0
         generation = max(current, *generations) + replaces
@@ -329,6 +331,14 @@ class Copier:
             spec = msgspec.structs.replace(spec, cursor=None)
         run = StartRun(self._name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self._abandon_open_run(), spec, self._accept_new_names(run)])
+
+    def _may_remember_first_run(self) -> bool:
+        """Check for a table sink that cannot tell its history.
+
+        The first run of a task always has the same id. Such a sink would resume the first run of an earlier call.
+        """
+        plugins = [sink["plugin"] for sink in self._job.task.spec.sink if find_table_option(sink["plugin"])]
+        return not all(issubclass(self._registry.get_sink(plugin), Verifiable) for plugin in plugins)
 
     def _confirm_losses(self, *, replaces: bool, means_to_replace: bool = True) -> None:
         """Ask about what the run would destroy, unless the user has agreed to that in this call."""
