@@ -29,7 +29,7 @@ BLOCKS = {
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
-    ("writing-plugins.md", "python"): 12,  # test_pages.py
+    ("writing-plugins.md", "python"): 13,  # test_pages.py
 }
 FILES = (
     r"(__init__|demo|demo_sites|nodes|bars)\.py",  # make demo demo-sites
@@ -39,7 +39,7 @@ FILES = (
     r"deploy/collect-node\.service",  # make install-test
     r"deploy/(Containerfile|compose\.yaml|kubernetes/(kustomization|network|nodes)\.yaml)",  # make deploy-test
     r"monitoring/(dashboard\.json|prometheus\.yml|rules\.yml)",  # test_prometheus.py
-    r"plugin/.*",  # tests/plugins/test_example_package.py
+    r"(plugin|acme)/.*",  # tests/plugins/test_example_package.py
     r".*(__pycache__/.*|cluster\.key)|deploy/work/.*",  # not in the repository
 )
 TUTORIAL_COMMANDS = "".join(text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "sh"))
