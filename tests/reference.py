@@ -1,8 +1,8 @@
 """`make docs`: writes node.example.toml and the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
-"commands", "node flags", "settings", "plugins", "types read", "types written", or a kind and a name of a plugin,
-such as "sink csv".
+"commands", "node flags", "settings", "plugins", "capabilities", "types read", "types written", or a kind and a name of
+a plugin, such as "sink csv".
 """
 
 import functools
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from collect_node.plugin.capabilities import SINK_CAPABILITIES
 from collect_node.schema.spec import TaskFile
 from node.cli.app import build_app
 from node.cli.node_flags import build_parser
@@ -59,6 +60,8 @@ def render_part(name: str) -> str:
             return _render_table(("key", "meaning"), sorted(rows))
         case ["types", direction]:
             return _render_type_tables(reading=direction == "read")
+        case ["capabilities"]:
+            return _render_capabilities()
         case ["plugins"]:
             return _render_plugin_list()
         case [role, plugin]:
@@ -148,6 +151,20 @@ def _render_plugin_list() -> str:
         for info in _describe_plugins()
     ]
     return _render_table(("plugin", "is a", "modes", "each record", "does"), rows)
+
+
+def _render_capabilities() -> str:
+    registry = load_project_plugins(ROOT)
+    sinks = {name: registry.get_sink_traits({"plugin": name}) for name in registry.list_names("sink")}
+    rows = [
+        (
+            f"`{capability.__name__}`",
+            str(capability.__doc__).partition("\n")[0],
+            _format_names([name for name, traits in sinks.items() if traits.has(capability)]),
+        )
+        for capability in SINK_CAPABILITIES
+    ]
+    return _render_table(("capability", "what it allows", "sinks"), rows)
 
 
 def _find_plugin_page(info: PluginInfo) -> str:

@@ -2,6 +2,9 @@
 
 It stores the records and the position of their shard in one transaction. So each record is stored once, even if a node
 dies. If your system has no transactions, subclass `AppendSink` instead, and keep only `write`.
+
+To support more, add a capability to the base classes: `Comparable` for `collect diff`, `Erasable` for erasure and
+retention, or `Verifiable` to notice lost records. See `collect_node.plugin.capabilities`.
 """
 
 import json
