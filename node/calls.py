@@ -186,6 +186,12 @@ class ExpireAuditEntries(Call[int], name="audit-expire"):
     plan: bool
 
 
+class CheckRetentionRules(Call[None], name="retention-check"):
+    """Settings -> retention: refuse these new values of rules if a sink cannot follow them. None unsets a key."""
+
+    changes: dict[str, Any]
+
+
 class MirrorFindings(msgspec.Struct):
     """`next`: the slot after which to continue; None at the end."""
 

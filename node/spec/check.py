@@ -32,7 +32,7 @@ from collect_node.schema.spec import (
 )
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
-from node.spec.companions import explain_incomparable
+from node.spec.companions import explain_incomparable, explain_incomparable_sinks
 from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
 from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
@@ -338,6 +338,14 @@ class SpecChecker:
             problems.hints.append(_LATE_COMMITS)
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, readers, problems, placed=placed, single=single)
+        _check_compared_sinks(spec, plugins.registry, problems)
+
+
+def _check_compared_sinks(spec: TaskSpec, registry: Registry, problems: SpecProblems) -> None:
+    if spec.diff is None or problems.items:
+        return
+    if reason := explain_incomparable_sinks(spec, registry, repair=spec.diff.repair):
+        problems.add("/diff", f"the task cannot be compared: {reason}", remedy="change or remove [diff]")
 
 
 def _check_source(

@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Comparable, Source
+from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.plugin.copies import HISTORY_OBSTACLE
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
-from plugins.registry import PluginRegistry
+from plugins.registry import PluginRegistry, Registry
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
 
@@ -75,6 +75,22 @@ def explain_incomparable_sink(table: PluginTable, registry: PluginRegistry, *, c
     if changes and not (traits.mirrors_changes and table.get("mode", "upsert") == "upsert"):
         return HISTORY_OBSTACLE
     return ""
+
+
+def explain_incomparable_sinks(spec: TaskSpec, registry: Registry, *, repair: bool) -> str:
+    """Say why no sink of a task can be compared, or repaired; "" if one can. A comparison reports the others."""
+    source = registry.find_source(spec.source["plugin"]) or Source
+    reasons = []
+    for table in spec.sink:
+        if (traits := registry.find_sink_traits(table)) is None:  # another node may have the plugin
+            return ""
+        reason = explain_incomparable_sink(table, registry, changes=source.captures_changes)
+        if not reason and repair and not traits.has(Repairable):
+            reason = "it cannot repair single rows; leave out repair, and replace the copy with a full refresh"
+        if not reason:
+            return ""
+        reasons.append(f"sink {table['plugin']}: {reason}")
+    return "; ".join(dict.fromkeys(reasons))
 
 
 def read_comparison(spec: TaskSpec) -> Comparison:

@@ -25,6 +25,7 @@ from node.execution.host.plugin_context import TaskLocks
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.services.retention.support import ERASE_REMEDY, explain_unerasable, list_unerasable_sinks
 from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.streams import has_placeholder, makes_subfolders
@@ -103,8 +104,15 @@ class SinkErasures:
     async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:
         erasure, tenant = call.erasure, call.tenant
         locks = TaskLocks(self._host.rpc.call_local, tenant, lambda: "an erasure")
-        count, problems = 0, []
+        count = 0
+        problems = []
+        spec = decode_spec(call.spec)
+        unerasable = list_unerasable_sinks(spec, self._host.registry)
+        if unerasable:
+            problems.append(f"{explain_unerasable(spec, self._host.registry)}; {ERASE_REMEDY}")
         for index, table, stream in _list_destinations(call, self._host.registry):
+            if index in unerasable:
+                continue
             job = Job(
                 key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
                 tenant=tenant,

@@ -1,7 +1,7 @@
 """Applies the rules of retention every hour or on request, and erases records on request."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Annotated
 
 from aiohttp import web
@@ -13,11 +13,15 @@ from collect_node.schema.tasks import DeletionReport
 from node.api.context import record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
+from node.calls import CheckRetentionRules, handles
 from node.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.retention.rules import RULES, RUNS
+from node.services.retention.support import refuse_futile_erasure, refuse_unenforceable_rules, refuse_unenforceable_task
 from node.services.retention.sweep import Sweeper, SweepRequest
+from node.spec.effective import decode_spec
 from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems
 from state.storage.archive import CorruptData
 
 log = get_logger(__name__)
@@ -51,11 +55,31 @@ class RetentionService(Service):
         super().__init__(host)
         self._sweeps = Sweeper(host)
         self.parts = (self._sweeps, self._sweeps.sinks)
+        self.checks = (self._check_tasks,)
         self._failed = False
         host.settings.add_listener(RUNS.key, self._apply_run_limit)
 
     def _apply_run_limit(self) -> None:
         self.host.core.scheduler.keep_runs = self.host.settings.get(RUNS)
+
+    async def _check_tasks(self, tenant: str, specs: Sequence[bytes]) -> None:
+        rules = self.host.settings.get_all_values(RULES)
+        if any(rule.records for rule in rules.values()):
+            for spec in set(specs):
+                refuse_unenforceable_task(tenant, decode_spec(spec), rules, self.host.registry)
+
+    @handles
+    async def _check_rules(self, call: CheckRetentionRules) -> None:
+        before = self.host.settings.get_all_values(RULES)
+        after = dict(before)
+        for key, value in call.changes.items():
+            after.pop(key.removeprefix(RULES.prefix), None)
+            if value is not None and (rule := RULES.parse_value(key, value, SpecProblems())) is not None:
+                after[key.removeprefix(RULES.prefix)] = rule
+        if any(rule.records for rule in after.values()):
+            for tenant in {key.removeprefix(RULES.prefix).partition(":")[0] for key in call.changes}:
+                tasks = await self._sweeps.list_task_support(SweepRequest(tenant=tenant))
+                refuse_unenforceable_rules(tasks, before, after)
 
     @post("/v1/retention", role="admin", scope="tenant", body_required=True, destroys=False)
     async def apply_retention(
@@ -64,7 +88,7 @@ class RetentionService(Service):
         """Apply the retention rules now. The answer comes when that is done."""
         return await self._sweep_mesh(request, SweepRequest(tenant=tenant, task=body.task, plan=body.plan))
 
-    @post("/v1/erasures", role="admin", scope="tenant", destroys=True)
+    @post("/v1/erasures", role="admin", scope="tenant", problems=(409,), destroys=True)
     async def erase_records(
         self, request: web.Request, tenant: TenantFilter, body: ErasureBody, *, confirmed: Confirmed = False
     ) -> list[DeletionReport]:
@@ -72,13 +96,15 @@ class RetentionService(Service):
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
+        order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
+        if body.task:
+            refuse_futile_erasure(await self._sweeps.list_task_support(order))
         loss = Loss(
             effect=f"the records with these values in {body.field} would be erased for good, from the sinks and dead "
             f"letters of {body.task or 'all tasks'} of {tenant or 'all tenants'}",
             alternative="--plan only counts them",
         )
         require_confirmation([] if body.plan else [loss], confirmed=confirmed)
-        order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
         return await self._sweep_mesh(request, order)
 
     async def _sweep_mesh(self, request: web.Request, order: SweepRequest) -> list[DeletionReport]:

@@ -1,6 +1,7 @@
 """Goes through the tasks of some slots, and deletes what the rules or an erasure select."""
 
 import asyncio
+import contextlib
 import re
 import uuid
 from collections import Counter
@@ -35,6 +36,7 @@ from node.services.retention.erasure import (
     list_definition_problems,
 )
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
+from node.services.retention.support import TaskSupport, explain_unerasable, list_unerasable_sinks
 from node.spec.companions import is_companion, parse_companion_name
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
@@ -69,6 +71,16 @@ class SweepSlots(Call[list[DeletionReport]], name="sweep"):
     order: SweepRequest
 
 
+class ListTaskSupport(Call[list[TaskSupport]], name="sweep-support"):
+    """Any node -> a steward: list the selected tasks of these slots whose sinks cannot all delete records.
+
+    One of the other tasks is listed too, if there are any.
+    """
+
+    slots: list[int]
+    order: SweepRequest
+
+
 class Sweeper:
     """`deleted`: kind of item -> how many this node has deleted."""
 
@@ -77,11 +89,56 @@ class Sweeper:
         self.sinks = SinkErasures(host)
         self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
-    async def sweep_mesh(self, request: SweepRequest) -> list[DeletionReport]:
+    def _group_slots(self) -> dict[NodeId | None, list[int]]:
+        """Return the slots of each steward."""
         slots: dict[NodeId | None, list[int]] = {}
         for region in SlotRouter(self._core).list_regions():
             for slot, steward in enumerate(self._core.list_region_stewards(region), make_slot(region, 0)):
                 slots.setdefault(steward, []).append(slot)
+        return slots
+
+    async def list_task_support(self, request: SweepRequest) -> list[TaskSupport]:
+        """Ask all stewards for `ListTaskSupport`. If one does not answer, none is listed, and the sweep reports it."""
+        slots = self._group_slots()
+        calls = [
+            call_node_while_alive(self._host, node, ListTaskSupport(slots[node], request)) for node in slots if node
+        ]
+        try:
+            return [*chain(*await asyncio.gather(*calls))]
+        except (NoAnswer, Refused):
+            return []
+
+    @handles
+    async def _list_task_support(self, call: ListTaskSupport) -> list[TaskSupport]:
+        request = call.order
+        only = parse_task_id(request.task or "")
+        batches = list(self._list_batches(call.slots))
+        compared = {parse_companion_name(name) for _, _, name in batches}
+        tasks: dict[str, TaskSupport] = {}
+        for first, tenant, name in batches:
+            task = first._replace(group_index=only.group_index) if only else first
+            if request.selects_task(task, tenant, name) and not parse_companion_name(name):
+                await asyncio.sleep(0)
+                with contextlib.suppress(CorruptData, OSError):  # the sweep reports it
+                    for reader in self._open_task_readers(task, request):
+                        support = self._describe_support(reader, is_compared=reader.id in compared)
+                        tasks[support.task if support.obstacle else ""] = support
+        return list(tasks.values())
+
+    def _describe_support(self, reader: TaskReader, *, is_compared: bool) -> TaskSupport:
+        spec = reader.effective.spec
+        has_erasable_sink = len(list_unerasable_sinks(spec, self._host.registry)) < len(spec.sink)
+        return TaskSupport(
+            task=str(reader.id),
+            tenant=reader.group.tenant,
+            name=reader.group.name,
+            is_deleted=reader.desired.deleted,
+            obstacle=explain_unerasable(spec, self._host.registry),
+            has_erasable_data=has_erasable_sink or is_compared or bool(reader.facts.collect_letters()),
+        )
+
+    async def sweep_mesh(self, request: SweepRequest) -> list[DeletionReport]:
+        slots = self._group_slots()
         answers = await asyncio.gather(*(self._request_sweep(node, group, request) for node, group in slots.items()))
         members = self._core.ownership.members.values()
         nodes = [member.id for member in members if member.state is not MemberState.LEFT]

@@ -17,7 +17,7 @@ from node.api.request import IfMatch
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, handles
+from node.calls import Call, CheckRetentionRules, handles
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.host.plugin_calls import ReadPluginSetting
 from node.problems import build_validation_error
@@ -195,6 +195,8 @@ class SettingService(Service):
         revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
         _refuse_tenant_deletion(revision)
         await self._check_values_on_peers(values)
+        if rules := {key: value for key, value in values.items() if key.startswith("retention.")}:
+            await self.host.rpc.call_local(CheckRetentionRules(rules))
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
             edits = SettingsView(self.host, admin=False).describe_revision(revision).changes

@@ -36,6 +36,7 @@ from node.spec.companions import (
     Comparison,
     build_companion,
     explain_incomparable,
+    explain_incomparable_sinks,
     is_companion,
     read_comparison,
 )
@@ -172,6 +173,7 @@ class TaskDiffs:
             reason = f"it only compares the task {read_comparison(spec).task}"
         else:
             reason = explain_incomparable(self._registry.find_source(spec.source["plugin"]) or Source)
+            reason = reason or explain_incomparable_sinks(spec, self._registry, repair=comparison.repair)
         if reason:
             raise build_refusal(409, "not-comparable", f"the task cannot be compared: {reason}")
 

@@ -1,0 +1,67 @@
+"""What needs a capability that a sink lacks is refused beforehand."""
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from collect_node.client.client import AsyncClient
+from collect_node.client.errors import ProblemError
+from tests.node.running import RunningNode, node
+
+__all__ = ["node"]
+
+RULE = {"records": "30d", "field": "created_at"}
+SINKS: dict[str, dict[str, Any]] = {
+    "clickhouse": {"url": "clickhouse://127.0.0.1:1/shop", "table": "orders"},
+    "sqlalchemy": {"url": "firebird://127.0.0.1:1/shop", "table": "orders"},
+    "delta": {"path": "delta/orders"},
+    "iceberg": {"path": "iceberg/orders"},
+}
+
+
+@pytest.fixture
+async def client(node: RunningNode) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(node.url) as connected:
+        yield connected
+
+
+def build_task(name: str, sink: dict[str, Any], **more: Any) -> dict[str, Any]:
+    return {"name": name, "schedule": "0 0 29 2 *", "source": {"plugin": "bench"}, "sink": sink, **more}
+
+
+@pytest.mark.parametrize("plugin", SINKS)
+async def test_erasure_and_retention_are_refused(client: AsyncClient, plugin: str) -> None:
+    task = build_task(plugin, {"plugin": plugin, **SINKS[plugin]}, tenant=plugin)
+    obstacle = f"the sink {plugin} cannot delete records"
+    await client.change_settings({f"retention.{plugin}": RULE})
+    with pytest.raises(ProblemError, match=obstacle):
+        await client.submit(task)
+
+    await client.change_settings({f"retention.{plugin}:{plugin}": {}})  # the remedy
+    await client.submit(task)
+    with pytest.raises(ProblemError, match=obstacle):
+        await client.change_settings({f"retention.{plugin}:{plugin}": RULE})
+    with pytest.raises(ProblemError, match=obstacle):
+        await client.change_settings({f"retention.{plugin}:{plugin}": None})
+    with pytest.raises(ProblemError, match=f"nothing was erased: task {plugin}: {obstacle}"):
+        await client.erase_records("id", ["1"], task=plugin, yes=True)
+
+
+async def test_an_erasure_reports_the_sink_that_it_leaves_out(client: AsyncClient) -> None:
+    sinks = [{"plugin": "jsonl", "path": "both"}, {"plugin": "delta", "path": "delta/both"}]
+    await client.wait(await client.submit({"name": "both", "source": {"plugin": "bench"}, "sink": sinks}))
+    (report,) = await client.erase_records("id", ["1"], task="both", yes=True)
+    assert "the sink delta cannot delete records" in str(report.problem)
+
+
+@pytest.mark.parametrize(
+    ("sink", "obstacle"),
+    [({"plugin": "discard"}, "cannot be read back"), ({"plugin": "jsonl", "path": "files"}, "cannot repair")],
+)
+async def test_a_comparison_or_a_repair_is_refused(client: AsyncClient, sink: dict[str, Any], obstacle: str) -> None:
+    with pytest.raises(ProblemError, match=obstacle):
+        await client.submit(build_task(sink["plugin"], sink, diff={"schedule": "0 3 * * *", "repair": True}))
+    await client.submit(build_task(sink["plugin"], sink))
+    with pytest.raises(ProblemError, match=obstacle):
+        await client.start_diff(sink["plugin"], repair=True)
