@@ -7,6 +7,10 @@
     evolution     fits batches to the columns of a destination
     changes       the batches and positions of change data capture
     copies        reading a destination back and repairing it, for `collect diff`
+    runs          which run replaces which, and which writer may commit
+    tables        the options, column rules and errors of table sinks
+    journal       decides commits and publications, for a sink that keeps its state in one document
+    outdated      finds replayed records that are older than the stored rows
     context       what the node provides to a plugin
     errors        what a plugin raises
     options       declaring and checking options
@@ -55,6 +59,7 @@ from collect_node.plugin.data import (
 )
 from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.journal import Journal, TableChange
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
 from collect_node.plugin.system import System
 from collect_node.plugin.traits import SinkTraits
@@ -69,5 +74,6 @@ __all__ = [  # noqa: RUF022 -- by subject
     "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
     "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",
     "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "SinkContent", "Erasure",
+    "Journal", "TableChange",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
 ]  # fmt: skip

@@ -399,6 +399,8 @@ class Sink(Plugin[OptionsT]):
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Store the written records and the checkpoint `to` atomically, if the stored position is still `expected`.
 
+        An empty stream is one batch with a schema and no records. Its commit leads from position None to None.
+
         Raises:
             PositionMoved: The stored position is another one. Discard the uncommitted records first.
 

@@ -62,11 +62,12 @@ class OptionProblem(msgspec.Struct, frozen=True, kw_only=True):
 
 class PluginUsage(msgspec.Struct, frozen=True):
     """How a task uses a plugin. `mode`: the mode of the task, or for a sink its own mode. `field`: the field of the
-    task's range or cursor, if it has one.
+    task's range or cursor, if it has one. `changes`: for a sink, the source is a change stream.
     """
 
     mode: str = "full"
     field: str = ""
+    changes: bool = False
 
 
 def report_ignored(field: str, condition: str, alternative: str = "") -> OptionProblem:

@@ -258,7 +258,7 @@ async def _check_mirror_default(driver: SinkDriver) -> None:
 async def _check_keeping_mirror(driver: SinkDriver) -> None:
     driver.options = {"on_delete": "keep"}
     if "keeping_mirror" in driver.target.refuses:
-        assert driver.has_option_error(), "a submit must refuse a mirror that keeps deleted rows"
+        assert driver.has_option_error(changes=True), "a submit must refuse a mirror that keeps deleted rows"
     elif driver.target.sink.mirrors_changes:
         await _mirror_deletion(driver)
         driver.expect_rows({1: 1, 2: 2}, 'a mirror with on_delete = "keep" keeps deleted rows')

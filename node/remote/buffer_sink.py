@@ -103,7 +103,7 @@ class BufferSink(Sink[Any], Flushable):
         announces = bool(batch.schema.fields) and batch.start == batch.end
         if not (batch.records or batch.change or announces):
             return
-        is_first, step = not (self._frames or self._pending.weight), batch.change
+        step = batch.change
         for encoded, weight in list(_encode_parts(batch)):
             self._number += 1
             self._frames += encode_frame(Write(self._number, encoded))
@@ -113,8 +113,6 @@ class BufferSink(Sink[Any], Flushable):
         self._pending = replace(
             self._pending, records=self._pending.records + len(batch.records), has_action=has_action
         )
-        if announces and is_first and not (batch.records or step):  # no commit follows, because the position stays
-            await self._commit_entry(replace(self._pending, to=self._stored, only_announces=True))
         while len(self._frames) >= CHUNK_BYTES:
             chunk, self._frames = bytes(self._frames[:CHUNK_BYTES]), self._frames[CHUNK_BYTES:]
             answer = await self._call_node(calls.AppendBuffer(self._shard, self._entry, self._offset, chunk))
@@ -126,6 +124,9 @@ class BufferSink(Sink[Any], Flushable):
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         del expected  # the node compares the position that `open` has returned
         position = to.position
+        if position is None:  # the schema of an empty stream
+            await self._commit_entry(replace(self._pending, to=self._stored, only_announces=True))
+            return
         if self._shard.shard == calls.PLAN_SHARD:
             plan = msgspec.convert(position, FixedPlan)
             position = msgspec.to_builtins(replace(plan, notes={**self._job.notes, **plan.notes}))

@@ -170,7 +170,8 @@ class PluginChecker:
         source_keys = knows_keys(source)
         upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
         given = table if isinstance(table, dict) else {}
-        usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") or upserts else "append")))
+        sink_mode = str(given.get("mode") or ("upsert" if given.get("key") or upserts else "append"))
+        usage = PluginUsage(sink_mode, changes=source.captures_changes)
         if self.check_table("sink", table, pointer, problems, placed=placed, usage=usage) is None:
             return
         traits = self.registry.get_sink_traits(table)

@@ -7,7 +7,7 @@
     state       stores positions with a compare-and-set, and completes the commits of writers that died
     tables      prepares the rows of a commit or a run for the destination table
     staging     converts batches, and inserts them into staging tables
-    sink        decides when rows become visible
+    sink        carries out what the `Journal` decides
 
 May import the modules directly below `plugins`. The driver and pyarrow are imported when a plugin connects.
 """

@@ -12,6 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, Schema, Type, parse_type, types
+from collect_node.plugin.tables import (
+    merge_fields,
+)
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
 
 MARK = "collect-node"
@@ -165,18 +168,6 @@ def format_column(field: Field) -> str:
     return f"{quote_name(field.name)} {f'Nullable({native})' if field.nullable else native}{comment}"
 
 
-def merge_fields(first: Iterable[Field], second: Iterable[Field]) -> list[Field]:
-    """Return the columns that hold the rows of two tables. Raises ValueError with the name of one that cannot."""
-    old, new = {field.name: field for field in first}, {field.name: field for field in second}
-    merged = []
-    for name, field in (old | new).items():
-        if (stored := old.get(name)) is None or name not in new:
-            merged.append(replace(field, nullable=field.nullable or bool(old and new)))
-            continue
-        wider, kinds = types.widen_type(stored.type, field.type), {stored.type.kind, field.type.kind}
-        if wider is None and kinds <= {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}:  # see widen_for_values
-            wider = types.DECIMAL if "decimal" in kinds else types.FLOAT64
-        if wider is None:
-            raise ValueError(f"the field {name!r} has the types {stored.type} and {field.type}")
-        merged.append(choose_field(Field(name, wider, stored.nullable or field.nullable)))
-    return merged
+def merge_columns(first: Iterable[Field], second: Iterable[Field]) -> list[Field]:
+    """Apply `merge_fields`, and choose types that ClickHouse has."""
+    return [*map(choose_field, merge_fields(first, second))]

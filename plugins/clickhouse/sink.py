@@ -6,6 +6,7 @@ become visible with each commit. An upsert that must replace the stored rows wai
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -21,7 +22,6 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
-    PositionMoved,
     RecordsRefused,
     Repairable,
     Retryable,
@@ -36,17 +36,23 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.journal import TableChange
 from collect_node.plugin.options import OptionProblem, PluginUsage
-from plugins.clickhouse.columns import choose_field, describe_tables, merge_fields
+from collect_node.plugin.outdated import refuse_outdated_records
+from collect_node.plugin.tables import (
+    ColumnTypes,
+    HardDeleteOption,
+    TableName,
+    check_table_options,
+    find_unsupported_deletes,
+)
+from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
 from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Connection, quote_name
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
-from plugins.clickhouse.state import COUNTS, VERSIONS, Run, Shard, State, StateStore, Transfer
+from plugins.clickhouse.state import COUNTS, VERSIONS, StagedRows, State, StateStore, Transfer
 from plugins.clickhouse.tables import StagedWrite, TablePreparer, count_lasting_rows, describe_loss, find_storage
 from plugins.option_kinds import LOGIN
-from plugins.tables.options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
-from plugins.tables.positions import is_same_position
-from plugins.tables.runs import Publication, decide_publication, rank_run
 
 PLACEHOLDER = "{stream}"
 _REPAIR_ATTEMPTS = 5
@@ -68,14 +74,14 @@ _SETTINGS = {
 class ClickHouseSinkOptions(ClickHouseOptions, kw_only=True):
     table: TableName
     types: ColumnTypes = {}
-    on_delete: OnDelete = None
+    on_delete: HardDeleteOption = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_table_options(self.table, self.types, INTERNAL_PREFIX)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        return find_ignored_deletes(self.on_delete, usage)
+        return find_unsupported_deletes(self.on_delete, usage)
 
 
 class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
@@ -110,40 +116,22 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     # ---- a shard
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        if context.mode == "upsert" and not (context.key or context.changes):
-            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._shard, self._store = context, self._open_store(context.task)
         self._preparer = TablePreparer(self._db, self._store, self.context)
         self._stagers, self._swaps, self._loads = {}, {}, {}
         self._is_mirror = context.changes and context.mode == "upsert"
-        state = await self._store.load_state()
-        self._starts_over = not context.changes and _is_new_generation(state, context.generation)
-        self._run = self._get_run(state)
-        while context.changes:  # such a run may never be published, so its predecessors are removed now
-            state.runs = {context.run: self._get_run(state)}
-            await self._store.sweep_tables(state)
-            if await self._store.commit_state(state):
-                self._run = state.runs[context.run]
-                break
+        while True:
             state = await self._store.load_state()
-        shard = self._run.shards.get(context.shard, Shard())
-        self._records, self._sweeps = shard.records, state.sweeps
-        self._checkpoint = Checkpoint(shard.position, shard.records, shard.max_cursor)
-        return self._checkpoint
-
-    def _get_run(self, state: State) -> Run:
-        """Return the run of the shard, and add it if it is new. Raises Permanent if it has come too late."""
-        context = self._shard
-        if context.run not in state.runs:
-            newer = [(run.generation, name) for name, run in state.runs.items() if context.changes]
-            for other in [*newer, *filter(None, [state.published])]:
-                if rank_run(*other) > rank_run(context.generation, context.run):
-                    raise _build_superseded_error(context.run, other[1])
-            upserts = context.mode == "upsert"
-            waits = not upserts or self._starts_over or bool(context.replaces and self.options.on_delete)
-            key = [*context.key] if upserts else []
-            state.runs[context.run] = Run(context.generation, key, is_staged=waits and not context.changes)
-        return state.runs[context.run]
+            opened = state.opened
+            self._run = state.open_run(context, self.options.on_delete)
+            if context.changes:  # such a run may never be published, so the tables of its predecessors are dropped now
+                await self._store.sweep_tables(state)
+            if (state.opened == opened and not context.changes) or await self._store.commit_state(state):
+                break
+        checkpoint = state.get_checkpoint(context.run, context.shard)
+        self._records = checkpoint.committed_records or 0
+        self._sweeps = state.sweeps
+        return checkpoint
 
     async def write(self, batch: Batch) -> None:
         step = (batch.change if self._is_mirror else None) or ChangeStep()
@@ -160,12 +148,19 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         elif step.action == "truncate":
             await self._truncate_table(write)
         else:
-            await (await self._get_stager(write)).stage_batch(batch, self._records)
+            stager = await self._get_stager(write)
+            if self._shard.version_field and write.layout == VERSIONS and not self._run.is_staged:
+                await self._refuse_outdated_records(batch, write)
+            await stager.stage_batch(batch, self._records)
             self._records += len(batch.records)
-            stored = self._checkpoint
-            is_announcement = batch.schema.fields and not batch.change and is_same_position(batch.start, batch.end)
-            if is_announcement and self._records == stored.committed_records and batch.end == stored.position:
-                await self.commit(stored.position, stored)  # the node will not, because the position has not moved
+
+    async def _refuse_outdated_records(self, batch: Batch, write: StagedWrite) -> None:
+        if (table := await describe_rows(self._db, write.name)) is not None:
+            copy = CopyContext(task=self._shard.task, stream=batch.stream, key=write.key, mode="upsert")
+            columns = Schema(table.schema.fields, tuple(write.key))
+            await refuse_outdated_records(
+                batch, columns, self._shard.version_field, functools.partial(self.read_copy, copy)
+            )
 
     async def _truncate_table(self, write: StagedWrite) -> None:
         """An action has no schema, so the key is that of the stored table."""
@@ -194,7 +189,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         if step.load:
             name = self._store.prefix + hashlib.blake2b(f"{step.load} {name}".encode(), digest_size=8).hexdigest()
         layout = VERSIONS if key else COUNTS
-        starts_over = name in self._loads.values() or (self._starts_over and self._run.is_staged)
+        starts_over = name in self._loads.values() or self._run.starts_over
         return StagedWrite(
             name,
             layout=layout if context.mode == "upsert" else "",
@@ -202,7 +197,6 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
             replaces=starts_over or (self._run.is_staged and context.replaces),
             starts_over=starts_over,
             is_load=bool(step.load),
-            version_field=context.version_field,
             visible=self._name_table(batch.stream),
         )
 
@@ -226,7 +220,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 shared := await find_storage(self._db, write.visible) if write.is_load else stored
             ):
                 stored, is_kept = shared, True
-            stager.adopt_columns(stored if is_kept else None, self._run.columns)
+            staged = merge_columns((), self._run.columns.get(write.name, []))
+            stager.adopt_columns(stored if is_kept else None, staged)
         return self._stagers[write.name]
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
@@ -235,26 +230,24 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         writes = [at.write for at in self._stagers.values() if at.write.staged or at.write.replaces]
 
         async def advance(state: State) -> Sequence[StagedWrite]:
-            run = self._get_run(state)
-            shard = run.shards.setdefault(self._shard.shard, Shard())
-            if not is_same_position(shard.position, expected):
-                raise PositionMoved(shard.position)
+            context = self._shard
+            had_records = bool(state.get_checkpoint(context.run, context.shard).committed_records)
+            checkpoint = replace(to, committed_records=self._records)
+            run = state.commit_shard(context, self.options.on_delete, expected, checkpoint)
             if writes and state.sweeps != self._sweeps:
                 raise Retryable("another writer of this task has removed the uncommitted rows", code="sink-lost")
             for write in writes:
-                write.continues = self._is_mirror or (shard.records > 0 and not self._shard.consumed)
-            shard.position, shard.records, shard.max_cursor = to.position, self._records, to.max_cursor
+                write.continues = self._is_mirror or (had_records and not context.consumed)
             self._sweeps = state.sweeps
             self._offered |= {name for write in writes for name in write.staged}
             if run.is_staged:
-                self._record_staged_rows(run, shard)
+                self._record_staged_rows(state)
                 return []
             state.garbage = [name for write in writes for name in write.staged]
             await self._record_loads(state)
             return writes
 
         await self._commit_writes(self._preparer, advance)
-        self._checkpoint = replace(to, committed_records=self._records)
         for name, stager in [*self._stagers.items()]:
             write = stager.write
             write.staged = {}
@@ -265,16 +258,15 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 del self._stagers[name]
         self._swaps, self._loads, self._offered = {}, {}, self._offered if self._run.is_staged else set()
 
-    def _record_staged_rows(self, run: Run, shard: Shard) -> None:
+    def _record_staged_rows(self, state: State) -> None:
         if PLACEHOLDER in self.options.table and self._stagers:
             raise Permanent(f"this source has no name for {PLACEHOLDER}; name the table", code="options")
-        for stager in self._stagers.values():
-            shard.staged |= stager.write.staged
-            run.order = run.order or [*stager.write.key]
-            try:
-                run.columns = merge_fields(run.columns, stager.columns)
-            except ValueError as error:  # the next attempt starts from the columns of the other shard
-                raise Retryable(f"{error} in two shards", code="schema-changed") from None
+        staged = state.runs[self._shard.run].shards[self._shard.shard].staged
+        for name, stager in self._stagers.items():
+            write = stager.write
+            staged[name] = [rows for rows in staged.get(name, []) if rows[0] not in write.staged]  # these have grown
+            rows: list[StagedRows] = [(table, *counts) for table, counts in write.staged.items()]
+            state.stage_rows(self._shard, TableChange(table=name, rows=rows, columns=stager.columns, key=[*write.key]))
 
     async def _record_loads(self, state: State) -> None:
         for name, load in self._loads.items():
@@ -346,47 +338,23 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         store = self._open_store(run.task)
 
         async def advance(state: State) -> Sequence[StagedWrite] | None:
-            own = state.runs.setdefault(run.run, Run(run.generation, [*run.key], is_staged=True))
-            replaces = run.replaces and (not own.key or bool(self.options.on_delete))
-            publication = decide_publication(replace(run, replaces=replaces), state.published)
-            if publication is Publication.LATE and not run.replaces and own.is_staged and not own.key and run.records:
-                raise _build_superseded_error(run.run, state.published[1] if state.published else "")
-            if publication in (Publication.LATE, Publication.DEFER):
+            changes = state.publish_run(run, self.options.on_delete, self.options.table)
+            if changes is None:
                 return None
-            write = self._take_staged_rows(state, run, replaces=publication is Publication.REPLACE)
-            state.published = (run.generation, run.run)
+            writes = [_plan_publication(change, run) for change in changes if change.rows or change.replaces]
             if run.complete:
-                rank = rank_run(run.generation, run.run)
-                state.runs = {name: at for name, at in state.runs.items() if rank_run(at.generation, name) >= rank}
                 await store.sweep_tables(state)
             else:
-                state.garbage = [*write.staged]
+                state.garbage = [name for write in writes for name in write.staged]
                 state.alterations += 1
-            is_needed = write.staged or (write.replaces and own.is_staged and PLACEHOLDER not in write.name)
-            return [write] if is_needed else []
+            return writes
 
         await self._commit_writes(TablePreparer(self._db, store, self.context), advance)
-
-    def _take_staged_rows(self, state: State, run: RunSummary, *, replaces: bool) -> StagedWrite:
-        own, starts_over = state.runs[run.run], _is_new_generation(state, run.generation)
-        layout = VERSIONS if own.key else ""
-        write = StagedWrite(
-            self.options.table, layout, own.key or own.order, replaces=replaces, starts_over=starts_over
-        )
-        shards = [own.shards[key] for key in run.shards if key in own.shards]
-        if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
-            raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
-        for shard in shards:
-            write.staged |= shard.staged
-            shard.staged = {}
-        return write
 
     # ---- what the destination holds
 
     async def read_history(self, task: str) -> SinkHistory:
-        state = await self._open_store(task).read_state()
-        generation, run = state.published or (0, "")
-        return SinkHistory(identity=state.identity, generation=generation, run=run)
+        return (await self._open_store(task).read_state()).history
 
     async def write_identity(self, task: str, identity: str) -> None:
         store = self._open_store(task)
@@ -413,16 +381,14 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         store = self._open_store(context.task)
         while True:
             state = await store.load_state()
-            stored = state.runs.get(context.run, Run(0)).shards
-            tables = await describe_tables(self._db, [name for shard in stored.values() for name in shard.staged])
-            rows = {name: table.rows or 0 for name, table in tables.items()}
-            known = [key for key in shards if key in stored]
-            lost = [key for key in known if any(rows.get(at, -1) < n for at, (n, _) in stored[key].staged.items())]
-            for key in lost:
-                del stored[key]
-            is_current = not lost or (await store.read_state()).number == state.number
-            if is_current and not (lost and discard and not await store.commit_state(state)):
-                return {key: stored[key].position for key in known if key in stored}
+            staged = state.list_staged_rows()
+            tables = await describe_tables(self._db, [name for name, _, _ in staged])
+            intact = {rows for rows in staged if rows[0] in tables and (tables[rows[0]].rows or 0) >= rows[1]}
+            positions = state.verify_shards(context.run, shards, intact.__contains__, discard=True)
+            has_loss = state.list_staged_rows() != staged
+            is_current = not has_loss or (await store.read_state()).number == state.number
+            if is_current and not (has_loss and discard and not await store.commit_state(state)):
+                return positions
 
     async def read_content(self, task: str) -> SinkContent:
         state = await self._open_store(task).load_state()
@@ -442,19 +408,17 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         return f"{count} {total}"
 
     async def take_over(self, task: str) -> None:
-        """Let the stored rows count as a run that is older than any other."""
         owners, store = StateStore(self._db, "", self.options.table), self._open_store(task)
         while not await owners.commit_state(replace(await owners.load_state(), identity=task)):
             pass
         while (state := await store.load_state()).published is None:
-            await store.commit_state(replace(state, published=(0, "0")))
+            state.take_over()
+            await store.commit_state(state)
 
     async def discard_unpublished(self, task: str) -> None:
         store = self._open_store(task)
         while (state := await store.load_state()).number:
-            state.runs = {
-                name: run for name, run in state.runs.items() if not any(at.staged for at in run.shards.values())
-            }
+            state.discard_unpublished()
             await store.sweep_tables(state)
             if await store.commit_state(state):
                 return
@@ -467,7 +431,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
             repair_obstacle=stored.repair_obstacle or ("" if table and table.schema.key else remedy),
             schema=table.schema if table else Schema(),
             has_columns=table is not None,
-            keeps_old_rows=stored.keeps_old_rows and not self.options.on_delete,
+            keeps_old_rows=stored.keeps_old_rows and self.options.on_delete != "delete",
             nulled_values=("zero date",),
         )
 
@@ -507,9 +471,12 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         return is_repaired
 
 
-def _is_new_generation(state: State, generation: int) -> bool:
-    return state.published is not None and state.published[0] < generation
-
-
-def _build_superseded_error(run: str, newer: str) -> Permanent:
-    return Permanent(f"run {run} was superseded by run {newer}, so its records were discarded", code="superseded")
+def _plan_publication(change: TableChange[StagedRows], run: RunSummary) -> StagedWrite:
+    return StagedWrite(
+        change.table,
+        layout=VERSIONS if change.upserts else "",
+        key=change.key or run.key,
+        staged={name: (count, end) for name, count, end in change.rows},
+        replaces=change.replaces,
+        starts_over=change.starts_over,
+    )

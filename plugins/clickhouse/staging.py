@@ -57,6 +57,7 @@ class TableStager:
             choose_field=choose_shared_field if context.site else choose_field,
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
+            key=key,
         )
 
     async def stage_batch(self, batch: Batch, first: int) -> None:

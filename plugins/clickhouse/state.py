@@ -20,6 +20,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import CollectError, Field, Retryable
+from collect_node.plugin.journal import Journal
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.clickhouse.columns import MARK, describe_tables, format_column
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
 
@@ -32,24 +34,8 @@ DURABLE = "fsync_after_insert = 1, fsync_part_directory = 1"
 _KEPT_COMMITS = 50
 
 
-class Shard(msgspec.Struct, omit_defaults=True):
-    """`staged`: staging table -> its committed rows, and the `VERSION` below which they are."""
-
-    position: Any = None
-    records: int = 0
-    max_cursor: Any = None
-    staged: dict[str, tuple[int, int]] = {}
-
-
-class Run(msgspec.Struct, omit_defaults=True):
-    """`key`: set if it upserts. `is_staged`: invisible until published. `columns`, `order`: those of its table."""
-
-    generation: int
-    key: list[str] = []
-    is_staged: bool = False
-    shards: dict[str, Shard] = {}
-    columns: list[Field] = []
-    order: list[str] = []
+StagedRows = tuple[str, int, int]
+"""A staging table, its committed rows, and the `VERSION` below which they are."""
 
 
 class Transfer(msgspec.Struct, omit_defaults=True):
@@ -69,13 +55,15 @@ class Transfer(msgspec.Struct, omit_defaults=True):
     empties: bool = False
 
 
-class State(msgspec.Struct, omit_defaults=True):
-    """What a task has stored in one destination.
+class _Header(msgspec.Struct):
+    format: int = 0
+
+
+class State(Journal[StagedRows], omit_defaults=True):
+    """The journal of a task in one destination, and what ClickHouse needs to complete its commits.
 
     Attributes:
         number: Counts the commits. `commits` has the random ids of the last ones.
-        published: The generation and the id of the newest run that was published.
-        min_rows: Table -> how many rows it must at least have.
         loads: Table of a mirror -> the name of its current load.
         transfers, garbage: What remains to be done for this commit; the tables to drop afterwards.
         alterations: Counts the commits after which a table that was prepared earlier is no longer valid.
@@ -85,10 +73,7 @@ class State(msgspec.Struct, omit_defaults=True):
 
     number: int = 0
     commits: list[str] = []
-    identity: str = ""
-    published: tuple[int, str] | None = None
-    runs: dict[str, Run] = {}
-    min_rows: dict[str, int] = {}
+    format: int = 0
     loads: dict[str, str] = {}
     transfers: list[Transfer] = []
     garbage: list[str] = []
@@ -104,6 +89,7 @@ class StateStore:
         self._key = hashlib.blake2b(msgspec.json.encode([task, table]), digest_size=8).hexdigest()
         self._row = f"{STATE} WHERE id = '{self._key}'"
         self._label, self._exists, self._finished = f"{task} {table}".strip(), False, [""]
+        self._table = table
         self.prefix = f"{INTERNAL_PREFIX}{self._key}_"
 
     def name_table(self) -> str:
@@ -114,7 +100,12 @@ class StateStore:
         self._exists = self._exists or bool((await self._db.fetch_rows(f"EXISTS TABLE {STATE}"))[0][0])
         query = f"SELECT state FROM {self._row} ORDER BY number DESC LIMIT 1"
         rows = await self._db.fetch_rows(query) if self._exists else []
-        return msgspec.json.decode(rows[0][0], type=State) if rows else State()
+        if not rows:
+            return State()
+        own_rows = f"that table and the rows of {STATE} whose label ends with its name,"
+        stored_format = msgspec.json.decode(rows[0][0], type=_Header).format
+        require_state_format(stored_format, place=f"table {self._table!r}", state=own_rows)
+        return msgspec.json.decode(rows[0][0], type=State)
 
     async def load_state(self) -> State:
         """Complete the last commit, and return the state for the caller to change and `commit_state`."""
@@ -133,6 +124,7 @@ class StateStore:
             )
         token, commit = f"{self._key} {state.commits[-1:]}", secrets.token_hex(8)
         new = msgspec.structs.replace(state, number=state.number + 1, commits=[*state.commits, commit][-_KEPT_COMMITS:])
+        new.format = STATE_FORMAT
         text = msgspec.json.encode(new).decode()
         await self._db.execute(
             f"INSERT INTO {STATE} SELECT '{self._key}', {quote_text(self._label)}, {new.number}, {quote_text(text)} "
@@ -151,7 +143,7 @@ class StateStore:
 
     async def sweep_tables(self, state: State) -> None:
         """Make the commit of this state drop all tables of the task that it does not need."""
-        needed = {name for run in state.runs.values() for shard in run.shards.values() for name in shard.staged}
+        needed = {name for name, _, _ in state.list_staged_rows()}
         needed |= {layout + name for name in state.loads.values() for layout in LAYOUTS}
         state.garbage = [name for name in await self._list_tables() if name not in needed]
         state.sweeps += 1

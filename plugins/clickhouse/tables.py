@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
 from collect_node.plugin.context import SITE
+from collect_node.plugin.evolution import build_twin_error
+from collect_node.plugin.tables import build_foreign_rows_error
 from plugins.clickhouse.columns import (
     MARK,
     Table,
@@ -21,7 +23,7 @@ from plugins.clickhouse.columns import (
     describe_tables,
     format_column,
     format_type,
-    merge_fields,
+    merge_columns,
     require_nanosecond_range,
 )
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
@@ -47,11 +49,10 @@ class StagedWrite:
     Attributes:
         layout: One of `LAYOUTS`.
         key: The sorting key of a new table. In the layout `VERSIONS` it identifies a row.
-        staged: As in `Shard`.
+        staged: Staging table -> the rest of its `StagedRows`.
         replaces: The stored rows are discarded. With `starts_over`, so are the columns, if the sink has made them.
         continues: The rows are incomplete without the stored ones.
         visible: For a load: the table that it will replace.
-        version_field: Keep a stored row whose value in this column is higher.
 
     """
 
@@ -63,7 +64,6 @@ class StagedWrite:
     starts_over: bool = False
     is_load: bool = False
     continues: bool = False
-    version_field: str = ""
     visible: str = ""
 
 
@@ -96,6 +96,11 @@ def count_lasting_rows(table: Table) -> int:
     return (table.rows or 0) if table.is_made and table.engine == "MergeTree" else min(table.rows or 0, 1)
 
 
+def _rank_rows(state: State, order: int) -> int:
+    """Return the high half of `VERSION` for a staging table: a later commit wins, and within it a later table."""
+    return ((state.number + 1) << 24) + order
+
+
 def _require_types(stored: Table, fields: Sequence[Field]) -> None:
     """Raise Permanent if another site has added a column whose type cannot hold the staged values."""
     columns = stored.schema.index_fields()
@@ -123,18 +128,30 @@ class TablePreparer:
             self._check_structure(write, stored)
         owners = StateStore(self.db, "", write.name)
         while not write.is_load and (owner := await owners.read_state()).identity != self.store.task:
+            if stored is None:
+                await self._refuse_twin(write.name)
             if stored is None or (stored.rows == 0 and (stored.is_made or not write.layout)):
                 if await owners.commit_state(replace(owner, identity=self.store.task)):
                     return
             elif owner.identity or write.replaces or write.layout:
+                if write.replaces and not owner.identity and stored.rows:
+                    raise build_foreign_rows_error(f"table {write.name!r}")
                 reason = f"belongs to task {owner.identity}" if owner.identity else "was not created by this task"
                 raise Permanent(f"table {write.name!r} {reason}; choose another table, or drop it", code="table-taken")
             else:
                 return
 
+    async def _refuse_twin(self, name: str) -> None:
+        """Raise Permanent if the user has a table whose name differs only in case."""
+        is_twin = f"lowerUTF8(name) = lowerUTF8({quote_text(name)}) AND name != {quote_text(name)}"
+        query = f"SELECT name FROM system.tables WHERE database = currentDatabase() AND comment != '{MARK}'"
+        if twins := await self.db.fetch_rows(f"{query} AND {is_twin}"):
+            raise build_twin_error("table", name, twins[0][0])
+
     async def _claim_for_sites(self, write: StagedWrite, stored: Table | None) -> None:
         owners, sites = StateStore(self.db, "", write.name), name_sites_owner(self.store.task)
         while (owner := await owners.read_state()).identity != sites and stored is None:
+            await self._refuse_twin(write.name)
             await owners.commit_state(replace(owner, identity=sites))
         if stored is not None and (owner.identity != sites or stored.partitioned_by != SITE):
             reason = f"table {stored.name!r} was not created by the sites of this task"
@@ -179,8 +196,8 @@ class TablePreparer:
             await self._copy_structure(transfer.prepared, stored, added, changed)
         if stored is not None and changed and not write.replaces:
             await self._copy_rows(stored, transfer, fields, VERSION, "1")
-        for name in write.staged:
-            await self._copy_staged_rows(write, staged.get(name), transfer, fields, state.number + 1)
+        for order, name in enumerate(write.staged):
+            await self._copy_staged_rows(write, staged.get(name), transfer, fields, _rank_rows(state, order))
         prepared = (await describe_tables(self.db, [transfer.prepared])).get(transfer.prepared)
         if prepared is None:
             raise Retryable(f"rows that were prepared for table {write.name!r} are missing", code="sink-lost")
@@ -196,9 +213,9 @@ class TablePreparer:
         fields, site = [*stored.schema.fields], self.context.site
         transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, site=site)
         await self._copy_structure(transfer.prepared, stored, [], [])
-        for name in write.staged:
+        for order, name in enumerate(write.staged):
             staged = next((table for table in sources if table.name == name), None)
-            await self._copy_staged_rows(write, staged, transfer, fields, state.number + 1)
+            await self._copy_staged_rows(write, staged, transfer, fields, _rank_rows(state, order))
         for loaded in () if write.staged else sources:
             await self._copy_rows(loaded, transfer, fields, VERSION, "1")
         rows = await self.db.count_rows(transfer.prepared)
@@ -237,10 +254,7 @@ class TablePreparer:
         fields = [*stored.schema.fields] if stored else []
         for table in staged:
             if stored is None or stored.is_made:
-                try:
-                    fields = merge_fields(fields, table.schema.fields)
-                except ValueError as error:
-                    raise Retryable(f"{error} in two shards", code="schema-changed") from None
+                fields = merge_columns(fields, table.schema.fields)
             else:
                 known = {field.name for field in fields}
                 fields = [*fields, *(replace(at, nullable=True) for at in table.schema.fields if at.name not in known)]
@@ -271,18 +285,14 @@ class TablePreparer:
             await self.db.execute(f"ALTER TABLE {name} {', '.join(alterations)}")
 
     async def _copy_staged_rows(
-        self, write: StagedWrite, staged: Table | None, transfer: Transfer, fields: list[Field], commit: int
+        self, write: StagedWrite, staged: Table | None, transfer: Transfer, fields: list[Field], rank: int
     ) -> None:
         count, end = write.staged[staged.name] if staged else (0, 0)
         where = f"{VERSION} < {end}"
         if staged is None or await self.db.count_rows(f"{staged.name} WHERE {where}") != count:
             raise Retryable(f"rows that were staged for table {write.name!r} are missing", code="sink-lost")
-        if write.version_field in staged.native and transfer.layout == VERSIONS and not transfer.replaces:
-            key, field = ", ".join(map(quote_name, write.key)), quote_name(write.version_field)
-            joined = f"{staged.name} AS own JOIN {quote_name(write.name)} AS stored USING ({key})"
-            where += f" AND ({key}) NOT IN (SELECT {key} FROM {joined} WHERE stored.{field} > own.{field})"
         if count:
-            await self._copy_rows(staged, transfer, fields, f"bitShiftLeft(toUInt128({commit}), 64) + {VERSION}", where)
+            await self._copy_rows(staged, transfer, fields, f"bitShiftLeft(toUInt128({rank}), 64) + {VERSION}", where)
 
     async def _copy_rows(
         self, source: Table, transfer: Transfer, fields: list[Field], version: str, where: str

@@ -10,12 +10,16 @@ import pyarrow.compute as pc
 from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, arrow
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from collect_node.plugin.tables import (
+    DELETED_AT,
+    choose_on_delete,
+)
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.lakes.merging import TableEdit, choose_schema, read_rows
 from plugins.lakes.publishing import commit_edit, load_writable
 from plugins.lakes.staging import RowBuffer, encode_keys
 from plugins.lakes.state import PendingCommit
-from plugins.lakes.table import DELETED_AT, LakeTable, OnDelete, Snapshot
+from plugins.lakes.table import LakeTable, Snapshot
 
 
 def read_live_rows(
@@ -72,7 +76,9 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, writte
     if digest_rows(Batch("", Columns(rows), None, None) for rows in tables) != repair.digest:
         return None
     stored = Schema(snapshot.schema.fields if snapshot else (), tuple(copy.key))
-    on_delete: OnDelete = table.options.on_delete if copy.changes or table.options.on_delete != "keep" else "delete"
+    on_delete = choose_on_delete(table.options.on_delete, changes=copy.changes)
+    if on_delete == "keep" and not copy.changes:
+        on_delete = "delete"
     partition = snapshot.partition if snapshot else table.options.partition
     buffer = RowBuffer(table, snapshot, stored, partition, is_mirror=copy.changes)
     deleted = Batch("", [dict(zip(copy.key, key, strict=True)) for key in repair.deleted], None, None)

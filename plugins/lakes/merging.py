@@ -16,12 +16,13 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_same_column_error
+from collect_node.plugin.tables import DELETED_AT
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.staging import FIELD_ID, describe_file, encode_keys, number_rows, split_partitions, write_parquet
 from plugins.lakes.state import PendingCommit, StagedFile
-from plugins.lakes.table import DELETED_AT, DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
+from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
 
 MAX_KEYS = 1_000_000
 SMALL_FILE_BYTES, TARGET_FILE_BYTES = 4 << 20, 32 << 20

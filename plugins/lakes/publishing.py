@@ -17,12 +17,22 @@ from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary
 from collect_node.plugin.context import SITE
+from collect_node.plugin.runs import (
+    Publication,
+    build_superseded_error,
+    decide_publication,
+    rank_run,
+)
+from collect_node.plugin.tables import (
+    OnDelete,
+    build_foreign_rows_error,
+    choose_on_delete,
+)
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes.merging import TableEdit, choose_schema
 from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
-from plugins.lakes.table import LakeTable, OnDelete, Snapshot, TableCommit
-from plugins.tables.runs import Publication, decide_publication, rank_run
+from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
 MAX_COMMIT_ATTEMPTS = MAX_SITE_ATTEMPTS = 10
 SITES_FILE = f"{STATE_FOLDER}/sites"
@@ -209,7 +219,11 @@ class TablePublisher:
         commits = {}
         for name in {name for at in states for name in at.tables} | ({""} & {*state.tables} if replaces else set()):
             staged = join_staged(at.tables[name] for at in states if name in at.tables)
-            on_delete: OnDelete = self.get_table(name).options.on_delete if staged.key or run.key else "delete"
+            on_delete: OnDelete = (
+                choose_on_delete(self.get_table(name).options.on_delete, changes=False)
+                if staged.key or run.key
+                else "delete"
+            )
             starts_over = state.published is not None and state.published[0] != run.generation
             if replaces and on_delete == "soft_delete" and not starts_over:
                 commits[name] = PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
@@ -222,8 +236,7 @@ class TablePublisher:
         """Raise Permanent if the table lacks the records of an appending run, because a newer one came first."""
         self.discard_runs(before=published)
         if not run.replaces and published[0] == run.generation and self.folder.is_discarded(run.generation, run.run):
-            reason = f"run {run.run} was superseded by run {published[1]}, which was published first"
-            raise Permanent(f"{reason}; its records were discarded: submit the task again", code="superseded")
+            raise build_superseded_error(run.run, published[1])
 
     def discard_runs(self, before: tuple[int, str] | None) -> None:
         """Forget the runs before this one, or else all that have published nothing, and remove their staged files."""
@@ -249,11 +262,7 @@ def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> Pending
     """Return a commit that only upserts, if the user has not asked for deletes. Otherwise raise Permanent."""
     if commit.staged.key and commit.on_delete == "keep" and not commit.continues:
         return replace(commit, replaces=False)
-    raise Permanent(
-        f"{table.options.path}: the table has rows that this task has not written, and they would be deleted; choose "
-        'another table, delete its rows yourself, or use mode = "append"',
-        code="table-taken",
-    )
+    raise build_foreign_rows_error(f"the table {table.options.path}")
 
 
 def _require_earlier_commits(

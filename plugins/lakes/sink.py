@@ -35,16 +35,19 @@ from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.runs import is_same_position, require_current_run
+from collect_node.plugin.tables import (
+    DELETED_AT,
+    choose_on_delete,
+)
 from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
 from plugins.files.stores.store import translate_disk_errors
 from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
-from plugins.lakes.table import DELETED_AT, LakeSinkOptions, LakeTable, Snapshot
+from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
-from plugins.tables.positions import is_same_position
-from plugins.tables.runs import rank_run
 from plugins.tables.sites import name_sites_owner
 
 if TYPE_CHECKING:
@@ -156,8 +159,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         log, generation, run = state.log, self._shard.generation, self._shard.run
         if (log.generation, log.run) == (generation, run):
             return state
-        if log.run and rank_run(log.generation, log.run) > rank_run(generation, run):
-            raise Permanent(f"run {run} was superseded by run {log.run}", code="superseded")
+        require_current_run((generation, run), (log.generation, log.run) if log.run else None)
         pending = state.pending if log.generation == generation else {}  # a full refresh gets past a commit that fails
         return replace(state, log=ShardState(generation=generation, run=run, tables=log.tables), pending=pending)
 
@@ -201,7 +203,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         shard, record = self._shard, self._state.tables.get(name)
         if record is not None and record.is_owned and record.generation < shard.generation:
             return not self._is_mirror
-        keeps_rows = shard.mode == "upsert" and self.options.on_delete != "delete"
+        keeps_rows = (
+            shard.mode == "upsert" and choose_on_delete(self.options.on_delete, changes=shard.changes) != "delete"
+        )
         return shard.replaces and not (shard.changes or keeps_rows)
 
     async def check_batch(self, batch: Batch) -> None:
@@ -225,8 +229,6 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             await self._run(refuse_outdated_rows, table, batch, rows, key, version_field)
         buffer.add_rows(rows, deletes)
         self._records += len(batch.records)
-        if not (batch.records or self._shard.changes) and batch.start is None and batch.end is None:
-            await self.commit(None, Checkpoint())  # an empty stream gets no commit from the node, but needs its table
         if sum(at.buffered_bytes for at in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
@@ -298,7 +300,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.publishing import TRUNCATION, join_staged
 
         loads, loaded, commits = dict(state.loads), dict(state.log.tables), dict[str, PendingCommit]()
-        on_delete = self.options.on_delete if self._is_mirror else "delete"
+        on_delete = choose_on_delete(self.options.on_delete, changes=True) if self._is_mirror else "delete"
         for name, step in actions:
             if step.action == "begin":
                 loads[name], loaded[name] = step.load, StagedRows()
@@ -422,7 +424,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             stored,
             schema=Schema(tuple(at for at in (snapshot.schema.fields if snapshot else ()) if at.name not in added)),
             ignores_case=True,
-            keeps_old_rows=stored.keeps_old_rows and (copy.mode == "append" or self.options.on_delete == "keep"),
+            keeps_old_rows=stored.keeps_old_rows
+            and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=copy.changes) == "keep"),
             is_shared=not (record and record.is_owned),
         )
 

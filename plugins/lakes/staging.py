@@ -13,6 +13,9 @@ from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, R
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.tables import (
+    choose_on_delete,
+)
 from plugins.files.formats import parquet_tables
 from plugins.files.formats.parquet_columns import format_columns
 from plugins.files.formats.parquet_tables import conform_table, group_rows, open_part, split_rows
@@ -132,7 +135,7 @@ class RowBuffer:
         is_mirror: bool,
     ) -> None:
         self._table, self._snapshot, self._partition, self.key = table, snapshot, partition, stored.key
-        self._drops_changes = is_mirror and table.options.on_delete == "delete"
+        self._drops_changes = is_mirror and choose_on_delete(table.options.on_delete, changes=True) == "delete"
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
         self._evolution = SchemaEvolution(

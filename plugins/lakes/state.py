@@ -18,9 +18,9 @@ import msgspec
 
 from collect_node.plugin import Permanent, Position
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node.plugin.tables import OnDelete
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import to_file_name
-from plugins.lakes.table import OnDelete
 
 STATE_FOLDER = "_collect"
 KEPT_VERSIONS = 4

@@ -23,8 +23,11 @@ from collect_node.plugin.options import (
     PluginOptions,
     PluginUsage,
     about,
-    report_ignored,
     require_package,
+)
+from collect_node.plugin.tables import (
+    OnDeleteOption,
+    find_ignored_deletes,
 )
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
@@ -35,9 +38,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-OnDelete = Literal["keep", "delete", "soft_delete"]
 PartPath = tuple[Any, ...]
-DELETED_AT, PLACEHOLDER = "_deleted_at", "{stream}"
+PLACEHOLDER = "{stream}"
 MAX_DECIMAL_DIGITS = 38
 COLUMNS_PROPERTY = "collect.columns"
 _SIGNED_TYPES = {"uint8": "int16", "uint16": "int32", "uint32": "int64", "uint64": "decimal(20,0)"}
@@ -90,14 +92,7 @@ class LakeSinkOptions(LakeOptions, kw_only=True):
         dict[str, str],
         about("The types of new columns. By default they follow the source.", {"price": "decimal(12,2)"}),
     ] = {}
-    on_delete: Annotated[
-        OnDelete,
-        about(
-            "With `upsert`: what happens to rows that were deleted in the source. `soft_delete` writes the time into "
-            "the column `_deleted_at`. A full run finds such rows at its end; a source of changes reports them.",
-            "delete",
-        ),
-    ] = "keep"
+    on_delete: OnDeleteOption = None
     compact_files: Annotated[
         int, msgspec.Meta(ge=0), about("Merge the small files of a partition once it has this many. 0: never.", 100)
     ] = 20
@@ -121,8 +116,7 @@ class LakeSinkOptions(LakeOptions, kw_only=True):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        if self.on_delete != "keep" and usage.mode != "upsert":
-            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        yield from find_ignored_deletes(self.on_delete, usage)
 
 
 class DataFile(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -13,7 +13,7 @@ import dataclasses
 import datetime as dt
 import hashlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import bson
 from bson.objectid import ObjectId
@@ -22,12 +22,15 @@ from bson.raw_bson import RawBSONDocument
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
 from collect_node.plugin.context import SITE
+from collect_node.plugin.tables import (
+    DELETED_AT,
+    OnDelete,
+)
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.sites import SOURCE_ID, TASKS, find_replaced, match_site, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
 from plugins.mongodb.upserts import (
-    DELETED_AT,
     Upsert,
     UpsertTarget,
     build_operation,
@@ -38,7 +41,6 @@ from plugins.mongodb.upserts import (
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import has_other_writer, refuse_case_twin
 
-OnDelete = Literal["keep", "delete", "soft_delete"]
 STREAM_PLACEHOLDER = "{stream}"
 KEY_INDEX = "collect_key"
 TRANSACTION_WRITES, TRANSACTION_BYTES = 10_000, 8 << 20

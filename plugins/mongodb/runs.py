@@ -11,14 +11,15 @@ import datetime as dt
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin import Permanent, RunSummary, SinkContext
+from collect_node.plugin import RunSummary, SinkContext
+from collect_node.plugin.runs import rank_run, require_current_run
+from collect_node.plugin.tables import DELETED_AT
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
 from plugins.mongodb.sites import DELETE_CHUNK, TASKS
 from plugins.mongodb.staging import POSITIONS, match_run
-from plugins.mongodb.upserts import DELETED_AT, Upsert, match_key
+from plugins.mongodb.upserts import Upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.mongodb.verify import record_deletions
-from plugins.tables.runs import rank_run
 
 KEYS = f"{INTERNAL_PREFIX}keys"
 
@@ -30,8 +31,8 @@ def _match_task(target: Collection, task: str) -> dict[str, Any]:
 async def require_newest_run(target: Collection, context: SinkContext) -> Any:
     """Return the generation and id of the last run that has opened the collection. Raises Permanent if it is newer."""
     state = await target.database[TASKS].find_one(_match_task(target, context.task)) or {}
-    if (opened := state.get("opened")) and rank_run(*opened) > rank_run(context.generation, context.run):
-        raise Permanent(f"run {context.run} was superseded by run {opened[1]}", code="superseded")
+    opened = state.get("opened")
+    require_current_run((context.generation, context.run), opened)
     return opened
 
 

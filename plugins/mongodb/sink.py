@@ -49,7 +49,16 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
+from collect_node.plugin.runs import (
+    encode_position,
+    is_same_position,
+)
+from collect_node.plugin.tables import (
+    OnDeleteOption,
+    choose_on_delete,
+    find_ignored_deletes,
+)
 from collect_node.plugin.types import NULL, Type
 from plugins.mongodb import runs, sites, verify
 from plugins.mongodb.connection import (
@@ -60,12 +69,12 @@ from plugins.mongodb.connection import (
     translate_mongo_errors,
 )
 from plugins.mongodb.copies import CollectionCopy
-from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, OnDelete, build_mark
+from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert
 from plugins.option_kinds import LOGIN
-from plugins.tables.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
+from plugins.tables.buffer import BufferedBatch, WriteBuffer
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
@@ -86,18 +95,10 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)
-    on_delete: Annotated[
-        OnDelete,
-        about(
-            "With `upsert`: what happens to documents that were deleted in the source. `soft_delete` writes the time "
-            "into the field `_deleted_at`. A full run finds them at its end; a source of changes reports them.",
-            "delete",
-        ),
-    ] = "keep"
+    on_delete: OnDeleteOption = None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        if self.on_delete != "keep" and usage.mode != "upsert":
-            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        yield from find_ignored_deletes(self.on_delete, usage)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -154,7 +155,11 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         if STREAM_PLACEHOLDER in self.options.url:
             raise Permanent("the changes of all tables go into one database; remove {stream} from url", code="options")
         self._changes = ChangeCollections(
-            self._target, self._context, self.context, self.options.on_delete, await self._has_transactions()
+            self._target,
+            self._context,
+            self.context,
+            choose_on_delete(self.options.on_delete, changes=self._context.mode == "upsert"),
+            await self._has_transactions(),
         )
         await self._changes.open()
 
@@ -208,7 +213,12 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             await publish_run(target, run, self.context.site)
-            if run.key and run.replaces and run.complete and self.options.on_delete in ("delete", "soft_delete"):
+            if (
+                run.key
+                and run.replaces
+                and run.complete
+                and choose_on_delete(self.options.on_delete, changes=False) != "keep"
+            ):
                 seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
                 await seen_keys.sweep_documents(run, is_soft=self.options.on_delete == "soft_delete")
             await verify.record_published_count(target, run, self.context.site)
@@ -253,7 +263,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         except RecordError as error:
             raise Permanent(f"a document of the repair is refused: {error.reason}", code="not-repairable") from None
         with translate_mongo_errors(self.options):
-            mark = build_mark(self.options.on_delete) if copy.changes else {}
+            mark = build_mark(choose_on_delete(self.options.on_delete, changes=True)) if copy.changes else {}
             write = functools.partial((await self._open_copy(copy)).repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
@@ -340,7 +350,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         self._transactions = await self._has_transactions()
         self._upserts = UpsertTarget(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
-        if self.options.on_delete in ("delete", "soft_delete"):
+        if choose_on_delete(self.options.on_delete, changes=False) != "keep":
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
             await self._seen_keys.create_index()
         if list(self._context.key) != ["_id"] and not self.context.site:

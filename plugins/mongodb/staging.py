@@ -24,9 +24,14 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
+from collect_node.plugin.runs import (
+    Publication,
+    build_superseded_error,
+    decide_publication,
+    rank_run,
+)
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
 from plugins.mongodb.sites import find_replaced
-from plugins.tables.runs import Publication, decide_publication, rank_run
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"
@@ -64,7 +69,7 @@ class StagingCollection:
             return_document=ReturnDocument.AFTER,
         )
         if stored["state"] == "dropped":
-            raise _build_superseded_error(context.run)
+            raise build_superseded_error(context.run)
 
     async def write(self, documents: Sequence[bytes]) -> None:
         """Store each as `{shard, mark, record}`. The server adds the `_id`, which would take the driver longer."""
@@ -98,7 +103,7 @@ async def _publish_staged_records(target: Collection, run: RunSummary, run_docum
     if run_document["state"] == "dropped":
         if run.replaces:
             return
-        raise _build_superseded_error(run.run)
+        raise build_superseded_error(run.run)
     others = match_run(target, run.task, {"$ne": run.run})
     before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
@@ -212,11 +217,3 @@ def _format_run_id(target: Collection, task: str, run: str) -> str:
 def get_staging_collection(target: Collection, task: str, run: str) -> Collection:
     digest = hashlib.blake2b(_format_run_id(target, task, run).encode(), digest_size=8).hexdigest()
     return target.database[f"{INTERNAL_PREFIX}staged_{digest}"]
-
-
-def _build_superseded_error(run: str) -> Permanent:
-    return Permanent(
-        f"run {run} was superseded by a newer run, which was published first; its records were discarded: submit the "
-        "task again",
-        code="superseded",
-    )

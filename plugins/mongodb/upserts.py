@@ -15,12 +15,12 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.tables import DELETED_AT
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.mongodb.sites import SOURCE_ID
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
-DELETED_AT = "_deleted_at"
 KEYS_PER_QUERY = 2000
 _ADDED_FIELDS = ("_id", SOURCE_ID, DELETED_AT, CHANGE, CHANGED_AT)
 

@@ -38,10 +38,11 @@ from collect_node.plugin.context import SITE
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.runs import encode_position, is_same_position
 from plugins.messages import PLACEHOLDER, fill_key_template
 from plugins.option_kinds import LOGIN
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
-from plugins.tables.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
+from plugins.tables.buffer import BufferedBatch, WriteBuffer
 
 if TYPE_CHECKING:
     from redis.asyncio.client import Pipeline

@@ -1,6 +1,7 @@
 """Writes records into tables of any database that SQLAlchemy has a dialect for. `writing` does the work."""
 
 import contextlib
+import functools
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
@@ -9,11 +10,11 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     Checkpoint,
-    Permanent,
     PluginContext,
     Position,
     Repairable,
     RunSummary,
+    Schema,
     Sink,
     SinkContext,
     SinkHistory,
@@ -22,9 +23,16 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage
+from collect_node.plugin.outdated import refuse_outdated_records
+from collect_node.plugin.tables import (
+    ColumnTypes,
+    HardDeleteOption,
+    TableName,
+    check_table_options,
+    find_unsupported_deletes,
+)
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
-from plugins.tables.options import ColumnTypes, OnDelete, TableName, check_table_options, find_ignored_deletes
-from plugins.tables.positions import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
+from plugins.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 
 if TYPE_CHECKING:
     import sqlalchemy as sa
@@ -37,14 +45,14 @@ T = TypeVar("T")
 class SqlAlchemySinkOptions(SqlAlchemyOptions, kw_only=True):
     table: TableName
     types: ColumnTypes = {}
-    on_delete: OnDelete = None
+    on_delete: HardDeleteOption = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_table_options(self.table, self.types, INTERNAL_PREFIX)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
-        return find_ignored_deletes(self.on_delete, usage)
+        return find_unsupported_deletes(self.on_delete, usage)
 
 
 class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
@@ -73,18 +81,22 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
         return await self._db.run(lambda db: function(self._get_writer(db)))
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        if context.mode == "upsert" and not (context.key or context.changes):
-            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
-        if context.mode == "upsert" and context.version_field:
-            self.context.warn("replayed records replace the stored rows even if these are newer; run `collect diff`")
-        self._checkpoint = await self._run(lambda writer: writer.open_shard(context))
-        return self._checkpoint
+        self._shard = context
+        return await self._run(lambda writer: writer.open_shard(context))
 
     async def write(self, batch: Batch) -> None:
+        if self._shard.version_field and self._shard.mode == "upsert":
+            await self._refuse_outdated_records(batch)
         await self._run(lambda writer: writer.add_batch(batch))
         self._records, self._bytes = self._records + len(batch.records), self._bytes + batch.bytes
-        if batch.schema.fields and not (self._records or batch.change) and batch.end == self._checkpoint.position:
-            await self.commit(batch.end, self._checkpoint)  # the node will not, because the position has not moved
+
+    async def _refuse_outdated_records(self, batch: Batch) -> None:
+        copy = CopyContext(task=self._shard.task, stream=batch.stream, key=self._shard.key, mode="upsert")
+        fields = await self._run(lambda writer: writer.list_kept_columns(batch.stream))
+        columns = Schema(fields, tuple(copy.key))
+        await refuse_outdated_records(
+            batch, columns, self._shard.version_field, functools.partial(self.read_copy, copy)
+        )
 
     async def check_batch(self, batch: Batch) -> None:
         await self._run(lambda writer: writer.convert_batch(batch))
@@ -96,7 +108,6 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         self._records = self._bytes = 0
         await self._run(lambda writer: writer.commit_shard(expected, to))
-        self._checkpoint = to
 
     async def publish(self, run: RunSummary) -> None:
         await self._run(lambda writer: writer.publish_run(run))
@@ -135,7 +146,7 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
             is_shared=table.table is not None and table.own.owner != copy.task,
             repair_obstacle=stored.repair_obstacle if table.schema.fields else obstacle,
             ignores_case=True,
-            keeps_old_rows=stored.keeps_old_rows and not self.options.on_delete,
+            keeps_old_rows=stored.keeps_old_rows and self.options.on_delete != "delete",
             nulled_values=("zero date",),
         )
 

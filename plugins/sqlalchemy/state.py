@@ -14,13 +14,14 @@ import hashlib
 import itertools
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any, Literal, TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 import sqlalchemy as sa
 
-from collect_node.plugin import Field, Position
-from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin import Field
+from collect_node.plugin.journal import Journal, TableChange
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 
 T = TypeVar("T")
 _MAX_CONFLICTS = 100
@@ -34,49 +35,10 @@ class Chunk(msgspec.Struct):
     deleted: list[int] = []
 
 
-class Staged(msgspec.Struct):
-    """Hidden rows for a table. `chunks`: the key of a shard -> the numbers of its chunks, in order."""
+class Task(Journal[int], omit_defaults=True):
+    """Hidden rows are the numbers of chunks. `loads`: table of a mirror -> the id and the rows of its load."""
 
-    columns: list[Field] = []
-    key: list[str] = []
-    chunks: dict[str, list[int]] = {}
-
-
-class StoredShard(msgspec.Struct):
-    """`checkpoint`: the position and the highest cursor value, as JSON."""
-
-    checkpoint: str = "[null,null]"
-    records: int = 0
-
-    @property
-    def position(self) -> Position:
-        return from_json(self.checkpoint)[0]
-
-    @property
-    def max_cursor(self) -> Any:
-        return from_json(self.checkpoint)[1]
-
-    def store_checkpoint(self, position: Position, max_cursor: Any) -> None:
-        self.checkpoint = to_json([position, max_cursor]).decode()
-
-
-class StoredRun(msgspec.Struct):
-    """`staged`: by the name of the table. `is_staged`: its rows stay hidden until it is published."""
-
-    generation: int
-    is_staged: bool = True
-    shards: dict[str, StoredShard] = {}
-    staged: dict[str, Staged] = {}
-
-
-class Task(msgspec.Struct):
-    """`min_rows`: table -> the rows that the task has left in it. `loads`: table -> the id and the rows of its load."""
-
-    identity: str = ""
-    published: tuple[int, str] | None = None
-    runs: dict[str, StoredRun] = {}
-    min_rows: dict[str, int] = {}
-    loads: dict[str, tuple[str, Staged]] = {}
+    loads: dict[str, tuple[str, TableChange[int]]] = {}
 
 
 class TableState(msgspec.Struct):
@@ -97,15 +59,19 @@ class TargetState(msgspec.Struct):
     tasks: dict[str, Task] = {}
     tables: dict[str, TableState] = {}
     last_chunk: int = 0
+    format: int = STATE_FORMAT
 
     def get_task(self, task: str) -> Task:
         return self.tasks.setdefault(task, Task())
 
     def list_chunks(self) -> set[int]:
-        staged = [rows for task in self.tasks.values() for run in task.runs.values() for rows in run.staged.values()]
-        staged += [rows for task in self.tasks.values() for _, rows in task.loads.values()]
-        lists = [numbers for rows in staged for numbers in rows.chunks.values()]
-        return set(itertools.chain(*lists, *(table.saved for table in self.tables.values())))
+        staged = [task.list_staged_rows() for task in self.tasks.values()]
+        loaded = [load.rows for task in self.tasks.values() for _, load in task.loads.values()]
+        return set(itertools.chain(*staged, *loaded, *(table.saved for table in self.tables.values())))
+
+
+class _Header(msgspec.Struct):
+    format: int = 0
 
 
 class CommitFirst(Exception):
@@ -139,16 +105,22 @@ class TargetStore:
         self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
         self._positions, self._chunks = define_tables(schema)
         self._is_own = self._positions.c.target == self.target
-        self._site_target = site and hashlib.blake2b(f"{self.target}{site}".encode(), digest_size=16).hexdigest()
+        self._site_target = site and hashlib.blake2b(f"{self.target} {site}".encode(), digest_size=16).hexdigest()
         self._is_site = self._positions.c.target == self._site_target
         self._is_ready = False
+        self._table = table
 
     def read_state(self) -> TargetState:
         """Read the state without creating or locking anything."""
         if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
             return TargetState()
         content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
-        state = TargetState() if content is None else msgspec.json.decode(content, type=TargetState)
+        state = TargetState()
+        if content is not None:
+            stored_format = msgspec.json.decode(content, type=_Header).format
+            own_rows = f"the rows of {self._positions.name} and {self._chunks.name} whose target is '{self.target}'"
+            require_state_format(stored_format, place=f"table {self._table!r}", state=f"that table and {own_rows},")
+            state = msgspec.json.decode(content, type=TargetState)
         if self._site_target:
             content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_site))
             self._other_tasks, state.tasks = state.tasks, msgspec.json.decode(content or "{}", type=dict[str, Task])
@@ -187,7 +159,8 @@ class TargetStore:
                     self.db.commit()
                     self._is_ready = True
                 if not self.db.execute(update).rowcount:
-                    self.db.execute(self._positions.insert().values(target=self.target, commits=0, content=b"{}"))
+                    content = msgspec.json.encode(TargetState())
+                    self.db.execute(self._positions.insert().values(target=self.target, commits=0, content=content))
             except sa.exc.DBAPIError as error:
                 if error.connection_invalidated or attempt >= (_MAX_CONFLICTS if self._is_ready else 3):
                     raise

@@ -16,9 +16,13 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Permanent, PluginContext, Record, Retryable, Schema, types
+from collect_node.plugin import Field, Permanent, PluginContext, Record, Schema
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import BATCH_BYTES
+from collect_node.plugin.evolution import build_twin_error
+from collect_node.plugin.tables import (
+    merge_fields,
+)
 from collect_node.plugin.values import build_converter
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import INTERNAL_PREFIX, describe_error
@@ -48,17 +52,10 @@ def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: TableS
     return sa.Table(name, sa.MetaData(), *columns, *key, schema=schema)
 
 
-def merge_fields(stored: Sequence[Field], new: Sequence[Field]) -> list[Field]:
-    """Return columns that hold the values of both lists. A field without a value so far gets no column."""
-    merged = {field.name.lower(): field for field in stored}
-    for field in (field for field in new if field.type != types.NULL):
-        old = merged.setdefault(field.name.lower(), field)
-        is_number = {old.type, field.type} == {types.INT64, types.FLOAT64}  # each value is checked when it is converted
-        if (wider := types.FLOAT64 if is_number else types.widen_type(old.type, field.type)) is None:
-            problem = f"the field {field.name!r} is {old.type} in one shard and {field.type} in another"
-            raise Retryable(f"{problem}; name its type in the sink's `types`", code="schema-changed")
-        merged[field.name.lower()] = replace(old, type=wider, native=old.native if old.native == field.native else None)
-    return [*merged.values()]
+def merge_columns(stored: Sequence[Field], new: Sequence[Field]) -> list[Field]:
+    """Apply `merge_fields` to names that ignore case. A stored column stays as nullable as it is."""
+    nullable = {field.name: field.nullable for field in (*new, *stored)}
+    return [replace(field, nullable=nullable[field.name]) for field in merge_fields(stored, new, str.lower)]
 
 
 def build_chunk(fields: Sequence[Field], columns: Iterable[Iterable[Any]]) -> Chunk:
@@ -136,18 +133,19 @@ class DestinationTable:
 
     def prepare_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool = False) -> None:
         """Raise CommitFirst until the table has the columns. `starts_over`: its rows and its types need not be kept."""
-        own, columns = self.own, merge_fields((), fields)
+        own, columns = self.own, merge_columns((), fields)
         if not columns and (not own.columns if own.step else self.table is None):
             return  # also if another writer has begun to create the table: only it knows the columns
         if own.step:
             self._continue_creation(columns, key)
         elif self.table is None:
+            self._refuse_twin()
             own.step, own.is_made, own.owner = "create", True, own.owner if self._context.site else ""
         else:
             starts_over = starts_over and own.is_made and bool(fields) and not self._context.site
             foreign = {name.lower() for name in self.foreign if not starts_over}
             added = [field for field in fields if field.name.lower() not in foreign]
-            wanted = replace(own, columns=merge_fields(() if starts_over else own.columns, added))
+            wanted = replace(own, columns=merge_columns(() if starts_over else own.columns, added))
             wanted.key = [*key] if starts_over else own.key
             if self._needs_new_table(wanted):
                 self._save_rows(wanted, starts_over=starts_over)
@@ -156,6 +154,11 @@ class DestinationTable:
             elif not self._add_columns():
                 return
         raise CommitFirst
+
+    def _refuse_twin(self) -> None:
+        for existing in sa.inspect(self._db).get_table_names(self._store.schema):
+            if existing.casefold() == self.name.casefold():
+                raise build_twin_error("table", self.name, existing)
 
     def _needs_new_table(self, wanted: TableState) -> bool:
         def declare_columns(table: TableState) -> set[tuple[str, Any]]:
@@ -230,6 +233,21 @@ class DestinationTable:
     def delete_all(self) -> None:
         if self.table is not None:
             self._db.execute(self.table.delete().where(*self._own_rows))
+
+    def delete_absent_rows(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
+        """Delete the rows whose key is not in the chunks, and return how many remain. The keys are held in memory."""
+        names = [name.lower() for name in key]
+        present: set[tuple[Any, ...]] = set()
+        for chunk in (chunk for chunk in chunks if chunk.rows):
+            values = self._load_columns(chunk, self.schema.fields)
+            present.update(zip(*(self._encode_values(name, values[name]) for name in names), strict=True))
+        columns = [self._columns[name] for name in names]
+        stored = [*map(tuple, self._db.execute(sa.select(*columns).where(*self._own_rows)))]
+        absent = [values for values in stored if values not in present]
+        step = _MAX_PARAMETERS // len(key)
+        for start in range(0, len(absent), step):
+            self._db.execute(self._require_table().delete().where(match_keys(columns, absent[start : start + step])))
+        return len(stored) - len(absent)
 
     def write_chunks(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
         """Insert rows, or with a key upsert and delete them. Returns by how many rows the table has grown."""

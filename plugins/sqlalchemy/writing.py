@@ -7,6 +7,7 @@ become visible with each commit. An upsert that must replace the stored rows wai
 import contextlib
 import functools
 from collections.abc import Container, Generator, Iterable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
@@ -19,11 +20,9 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
-    PositionMoved,
     Record,
     RecordError,
     RecordsRefused,
-    Retryable,
     RunSummary,
     Schema,
     SinkContext,
@@ -36,12 +35,14 @@ from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
+from collect_node.plugin.journal import RunEntry, TableChange
+from collect_node.plugin.tables import (
+    build_foreign_rows_error,
+)
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
-from plugins.sqlalchemy.state import Chunk, Staged, StoredRun, StoredShard, TargetState, TargetStore, Task
-from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_fields
-from plugins.tables.positions import is_same_position
-from plugins.tables.runs import Publication, decide_publication, rank_run
+from plugins.sqlalchemy.state import Chunk, TargetState, TargetStore, Task
+from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
 from plugins.tables.sites import SITE_TYPES, build_lost_rows_error
 
 
@@ -81,25 +82,21 @@ class Writer:
     # ---- a shard
 
     def open_shard(self, shard: SinkContext) -> Checkpoint:
-        self._shard, self._is_mirror = shard, shard.changes and shard.mode == "upsert"
-        self._writes, self._evolutions = [], {}
+        """Shut out older runs. Raises Permanent if a newer one has opened the table."""
+        self._shard = shard
+        self._is_mirror = shard.changes and shard.mode == "upsert"
+        self._writes = []
+        self._evolutions = {}
         task = self._store.read_state().get_task(shard.task)
-        self._starts_over = not shard.changes and _is_new_generation(task, shard.generation)
-        stored = self._get_run(task).shards.get(shard.shard, StoredShard())
-        return Checkpoint(stored.position, stored.records, stored.max_cursor)
+        opened = task.opened
+        self._run = task.open_run(shard, self._options.on_delete)
+        if task.opened != opened:
+            self._store.change_state(lambda state: state.get_task(shard.task).open_run(shard, self._options.on_delete))
+        return task.get_checkpoint(shard.run, shard.shard)
 
-    def _get_run(self, task: Task) -> StoredRun:
-        """Return the run of the shard, and add it if it is new. Raises Permanent if it has come too late."""
-        shard = self._shard
-        if shard.run not in task.runs:
-            others = [(run.generation, name) for name, run in task.runs.items() if shard.changes]
-            for other in [*others, *filter(None, [task.published])]:
-                if rank_run(*other) > rank_run(shard.generation, shard.run):
-                    raise _build_superseded_error(shard.run, other[1])
-            waits = shard.mode != "upsert" or self._starts_over or bool(shard.replaces and self._options.on_delete)
-            task.runs = {} if shard.changes else task.runs  # such a run may never be published
-            task.runs[shard.run] = StoredRun(shard.generation, is_staged=waits and not shard.changes)
-        return task.runs[shard.run]
+    def list_kept_columns(self, stream: str) -> tuple[Field, ...]:
+        """List the columns of a table; none if the run will replace its rows."""
+        return () if self._run.is_staged else self.open_table(name=self.name_table(stream)).schema.fields
 
     def add_batch(self, batch: Batch) -> None:
         step = (batch.change if self._is_mirror else None) or ChangeStep()
@@ -116,7 +113,7 @@ class Writer:
         key = batch.schema.key if self._is_mirror else key
         if self._is_mirror and not key:
             raise Permanent(f"table {batch.stream!r} has no primary key; add one, or skip the table", code="options")
-        evolution, foreign = self._get_evolution(name, step.load)
+        evolution, foreign = self._get_evolution(name, step.load, key)
         own = _strip_change_fields(batch) if self._is_mirror else batch
         if self._context.site:  # the declarations of one site must not bind the others
             fields = tuple(replace(field, nullable=True, native=None) for field in own.schema.fields)
@@ -136,29 +133,30 @@ class Writer:
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
         chunk = build_chunk([*typed.values()], [values[name] for name in typed])
         chunk.deleted = [n for n, row in enumerate(batch.records) if self._is_mirror and row.get(CHANGE) == "delete"]
-        has_key = {at.lower() for at in key} <= {at.name.lower() for at in merge_fields((), evolution.schema.fields)}
+        has_key = {at.lower() for at in key} <= {at.name.lower() for at in merge_columns((), evolution.schema.fields)}
         return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
 
-    def _get_evolution(self, name: str, load: str) -> tuple[SchemaEvolution, set[str]]:
+    def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
         if (name, load) not in self._evolutions:
             state = self._store.read_state()
             task, table = state.get_task(self._shard.task), self.open_table(state, name)
-            run = self._get_run(task)
+            run = task.runs.get(self._shard.run, self._run)
             if load or (run.is_staged and self._shard.replaces):
                 self._require_ownership(table, self._shard.task)
             keeps_types = self._context.site or table.is_foreign(self._shard.task)
-            starts_over = table.own.is_made and bool(load or self._starts_over) and not keeps_types
-            loaded = task.loads.get(name, ("", Staged()))
-            staged = loaded[1] if load and loaded[0] == load else run.staged.get(name, Staged())
+            starts_over = table.own.is_made and bool(load or self._run.starts_over) and not keeps_types
+            load_id, loaded = task.loads.get(name, ("", TableChange[int](table=name)))
+            staged = loaded.columns if load and load_id == load else run.columns.get(name, [])
             foreign = set() if starts_over else table.foreign
             overrides = {name: parse_type(word) for name, word in self._options.types.items()}
             evolution = SchemaEvolution(
                 self._context,
-                Schema(tuple(merge_fields(() if starts_over else table.schema.fields, staged.columns))),
+                Schema(tuple(merge_columns(() if starts_over else table.schema.fields, staged))),
                 choose_field=functools.partial(columns.choose_field, system=self._system),
                 on_special=self._keep_special_value,
                 overrides=overrides | (SITE_TYPES if self._context.site else {}),
                 fixed=foreign,
+                key=key,
                 fold_case=str.lower,
             )
             self._evolutions[name, load] = evolution, foreign
@@ -225,7 +223,7 @@ class Writer:
                 raise
             self._store.change_state(functools.partial(commit, searches=True))
 
-    def _refuse_records(self, state: TargetState, writes: list[_Write], run: StoredRun) -> None:
+    def _refuse_records(self, state: TargetState, writes: list[_Write], run: RunEntry[int]) -> None:
         """Write the rows on trial. If the database refuses some, keep the others and raise RecordsRefused.
 
         Staged rows are tried too, because it would be too late for dead letters when they are published.
@@ -234,11 +232,11 @@ class Writer:
         hidden = {write.table for write in writes if run.is_staged or write.step.load}
         site = self._context.site
         unchecked = {name for name in hidden if not tables[name].has_foreign_rules or tables[name].own.step}
-        unchecked |= {name for name in hidden if self._starts_over and tables[name].own.is_made and not site}
+        unchecked |= {name for name in hidden if self._run.starts_over and tables[name].own.is_made and not site}
         if unchecked == tables.keys():
             return
         kept, errors, trial = list[_Write](), list[RecordError](), self._store.db.begin_nested()
-        replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete)
+        replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete == "delete")
         for name in hidden - unchecked if replaces or self._is_mirror else ():
             tables[name].delete_all()
         for write in writes:
@@ -256,37 +254,47 @@ class Writer:
     def _commit_writes(
         self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState, *, searches: bool = False
     ) -> None:
-        task = state.get_task(self._shard.task)
-        run = self._get_run(task)
-        shard = run.shards.setdefault(self._shard.shard, StoredShard())
-        if not is_same_position(shard.position, expected):
-            raise PositionMoved(shard.position)
+        shard = self._shard
+        task = state.get_task(shard.task)
+        trial = deepcopy(task)  # CommitFirst stores the state, which must not have moved by then
+        run = trial.commit_shard(shard, self._options.on_delete, expected, to)
         tables = {} if run.is_staged and not self._context.site else self._prepare_tables(state, writes)
         if searches or run.is_staged or any(write.step.load for write in writes):
             self._refuse_records(state, writes, run)
+        records = task.get_checkpoint(shard.run, shard.shard).committed_records or 0
+        records += sum(len(write.chunk.rows) for write in writes)
+        task.commit_shard(shard, self._options.on_delete, expected, replace(to, committed_records=records))
         for write in writes:
-            if write.step.action == "begin":
-                task.loads[write.table] = write.step.load, Staged()
-            elif write.step.action == "swap":
-                self._swap_load(state, tables[write.table], write.step.load)
-            elif write.step.action == "truncate" and not write.step.load:
-                self._write_rows(state, self._shard.task, tables[write.table], None, ())
-            elif write.step.action == "truncate":
-                self._get_load(task, write.table, write.step.load).chunks = {}
-            elif run.is_staged or write.step.load:
-                load = write.step.load
-                staged = (
-                    self._get_load(task, write.table, load) if load else run.staged.setdefault(write.table, Staged())
+            if write.step.action:
+                self._apply_action(state, write, tables)
+            elif write.step.load:
+                load = self._get_load(task, write.table, write.step.load)
+                load.columns = merge_columns(load.columns, write.fields)
+                load.key = [*write.key]
+                load.rows += self._stage_chunk(state, write.chunk)
+            elif run.is_staged:
+                rows = self._stage_chunk(state, write.chunk)
+                task.stage_rows(
+                    shard, TableChange(table=write.table, rows=rows, columns=[*write.fields], key=[*write.key])
                 )
-                staged.columns, staged.key = merge_fields(staged.columns, write.fields), [*write.key]
-                if write.chunk.rows:
-                    staged.chunks.setdefault(self._shard.shard, []).append(self._store.add_chunk(state, write.chunk))
             else:
-                self._write_rows(state, self._shard.task, tables[write.table], [write.chunk], write.key)
-            shard.records += len(write.chunk.rows)
-        shard.store_checkpoint(to.position, to.max_cursor)
-        if self._shard.consumed:
+                self._write_rows(state, shard.task, tables[write.table], [write.chunk], write.key)
+        if shard.consumed:
             task.min_rows = {}
+
+    def _stage_chunk(self, state: TargetState, chunk: Chunk) -> list[int]:
+        return [self._store.add_chunk(state, chunk)] if chunk.rows else []
+
+    def _apply_action(self, state: TargetState, write: _Write, tables: Mapping[str, DestinationTable]) -> None:
+        task = state.get_task(self._shard.task)
+        if write.step.action == "begin":
+            task.loads[write.table] = (write.step.load, TableChange(table=write.table))
+        elif write.step.action == "swap":
+            self._swap_load(state, tables[write.table], write.step.load)
+        elif write.step.load:
+            self._get_load(task, write.table, write.step.load).rows = []
+        else:
+            self._write_rows(state, self._shard.task, tables[write.table], None, ())
 
     def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
         """Do all DDL before any row is written, because each change ends the transaction.
@@ -304,7 +312,7 @@ class Writer:
                 self._require_ownership(table, self._shard.task)
                 staged = self._get_load(state.get_task(self._shard.task), name, swap.step.load)
                 fields, key = staged.columns, staged.key
-            fields = functools.reduce(merge_fields, (write.fields for write in own), fields)
+            fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
             table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
             had_rows = self._context.site and state.get_task(self._shard.task).min_rows.get(name)
@@ -312,7 +320,7 @@ class Writer:
                 raise build_lost_rows_error(name, self._context.refresh_command)
         return tables
 
-    def _get_load(self, task: Task, table: str, load: str) -> Staged:
+    def _get_load(self, task: Task, table: str, load: str) -> TableChange[int]:
         if task.loads.get(table, ("",))[0] != load:
             remedy = f"to load it again, run `{self._context.refresh_command}`"
             raise Permanent(f"the rows that were loaded for {table!r} are gone; {remedy}", code="sink-behind")
@@ -321,10 +329,22 @@ class Writer:
     def _swap_load(self, state: TargetState, table: DestinationTable, load: str) -> None:
         task = state.get_task(self._shard.task)
         staged = self._get_load(task, table.name, load)
-        self._write_rows(state, self._shard.task, table, None, ())
-        chunks = self._store.read_chunks(staged.chunks.get(self._shard.shard, []))
+        self._delete_replaced_rows(state, self._shard.task, table, staged)
+        chunks = self._store.read_chunks(staged.rows)
         self._write_rows(state, self._shard.task, table, chunks, staged.key)
         del task.loads[table.name]
+
+    def _delete_replaced_rows(
+        self, state: TargetState, task: str, table: DestinationTable, change: TableChange[int]
+    ) -> None:
+        """Make room for the rows of a change. In a table with columns of the user, the rows with its keys stay."""
+        if not (change.key and change.rows and table.foreign):
+            self._write_rows(state, task, table, None, ())
+            return
+        table.require_exact_site()
+        self._require_ownership(table, task)
+        chunks = self._store.read_chunks(change.rows)
+        state.get_task(task).min_rows[table.name] = table.delete_absent_rows(chunks, change.key)
 
     def _write_rows(
         self, state: TargetState, task: str, table: DestinationTable, chunks: Iterable[Chunk] | None, key: Sequence[str]
@@ -343,8 +363,7 @@ class Writer:
 
     def _require_ownership(self, table: DestinationTable, task: str) -> None:
         if table.is_foreign(task):
-            problem = f"table {table.name!r} has rows that this task has not written, so it is not replaced"
-            raise Permanent(f"{problem}; empty or drop it, or name another table", code="sink-foreign")
+            raise build_foreign_rows_error(f"table {table.name!r}")
 
     # ---- a run
 
@@ -352,45 +371,29 @@ class Writer:
         self._store.change_state(functools.partial(self._publish_run, run))
 
     def _publish_run(self, run: RunSummary, state: TargetState) -> None:
-        task = state.get_task(run.task)
-        own = task.runs.get(run.run, StoredRun(run.generation))
-        is_keyed = bool(run.key) or not own.is_staged or any(staged.key for staged in own.staged.values())
-        replaces = run.replaces and (not is_keyed or bool(self._options.on_delete))
-        publication = decide_publication(replace(run, replaces=replaces), task.published)
-        if publication is Publication.LATE and not (run.replaces or is_keyed) and own.staged:
-            raise _build_superseded_error(run.run, task.published[1] if task.published else "")
-        if publication in (Publication.LATE, Publication.DEFER):
+        task = deepcopy(state.get_task(run.task))  # CommitFirst stores the state, which must not have moved by then
+        changes = task.publish_run(run, self._options.on_delete, self._options.table)
+        if changes is None:
             return
-        stored = [own.shards[key].records for key in run.shards if key in own.shards]
-        if len(stored) < len(run.shards) and sum(stored) < run.records:
-            raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
-        empty = {} if "{stream}" in self._options.table or not own.is_staged else {self._options.table: Staged()}
-        tables = [(self.open_table(state, name), staged) for name, staged in (empty | own.staged).items()]
-        emptied = {at.name for at, _ in tables if publication is Publication.REPLACE}
-        emptied -= {at.name for at, _ in tables if is_keyed and not replaces and at.is_foreign(run.task)}
-        for table, staged in tables:
+        tables = [(self.open_table(state, change.table), change) for change in changes]
+        for table, change in tables:
             if self._context.site:
                 table.admit_site(run.task)
-            if table.name in emptied:
+            if change.may_merge and table.is_foreign(run.task):
+                change.replaces = False
+            if change.replaces:
                 self._require_ownership(table, run.task)
-            starts_over = table.name in emptied and _is_new_generation(task, run.generation)
-            table.prepare_columns(staged.columns, staged.key, starts_over=starts_over)
-        for table, staged in tables:
-            if table.name in emptied:
-                self._write_rows(state, run.task, table, None, ())
-            numbers = [number for shard in run.shards for number in staged.chunks.pop(shard, ())]
-            self._write_rows(state, run.task, table, self._store.read_chunks(numbers), staged.key)
-        task.published = (run.generation, run.run)
-        if run.complete:
-            rank = rank_run(run.generation, run.run)
-            task.runs = {name: at for name, at in task.runs.items() if rank_run(at.generation, name) >= rank}
+            table.prepare_columns(change.columns, change.key, starts_over=change.replaces and change.starts_over)
+        state.tasks[run.task] = task
+        for table, change in tables:
+            if change.replaces:
+                self._delete_replaced_rows(state, run.task, table, change)
+            self._write_rows(state, run.task, table, self._store.read_chunks(change.rows), change.key)
 
     # ---- what the destination holds
 
     def read_history(self, task: str) -> SinkHistory:
-        own = self._store.read_state().get_task(task)
-        generation, run = own.published or (0, "")
-        return SinkHistory(identity=own.identity, generation=generation, run=run)
+        return self._store.read_state().get_task(task).history
 
     def read_content(self, task: str) -> SinkContent:
         table, history = self.open_table(), self.read_history(task)
@@ -400,21 +403,15 @@ class Writer:
         self._store.change_state(lambda state: setattr(state.get_task(task), "identity", identity))
 
     def take_over(self, task: str) -> None:
-        """Let the stored rows count as a run that is older than any other."""
-
         def change_owner(state: TargetState) -> None:
-            self.open_table(state).own.owner, own = task, state.get_task(task)
-            own.published = own.published or (0, "0")
+            self.open_table(state).own.owner = task
+            state.get_task(task).take_over()
 
         self._store.change_state(change_owner)
 
     def discard_unpublished(self, task: str) -> None:
-        def discard_runs(state: TargetState) -> None:
-            own = state.get_task(task)
-            own.runs = {name: run for name, run in own.runs.items() if not any(at.chunks for at in run.staged.values())}
-
         if task in self._store.read_state().tasks:
-            self._store.change_state(discard_runs)
+            self._store.change_state(lambda state: state.get_task(task).discard_unpublished())
 
     def verify_published(self, task: str, *, accept: bool) -> str:
         def list_losses(state: TargetState) -> list[str]:
@@ -434,16 +431,8 @@ class Writer:
 
     def verify_shards(self, context: SinkContext, shards: Sequence[str], *, discard: bool) -> Mapping[str, Position]:
         def list_positions(state: TargetState) -> Mapping[str, Position]:
-            run, stored = (
-                state.get_task(context.task).runs.get(context.run, StoredRun(0)),
-                self._store.list_stored_chunks(),
-            )
-            lost = {key for at in run.staged.values() for key in shards if not stored >= {*at.chunks.get(key, ())}}
-            for key in lost if discard else ():
-                run.shards.pop(key, None)
-                for staged in run.staged.values():
-                    staged.chunks.pop(key, None)
-            return {key: run.shards[key].position for key in shards if key in run.shards and key not in lost}
+            stored = self._store.list_stored_chunks()
+            return state.get_task(context.task).verify_shards(context.run, shards, stored.__contains__, discard=discard)
 
         return self._store.change_state(list_positions)
 
@@ -460,9 +449,10 @@ class Writer:
     def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Without a primary key of the same fields, rows are deleted and inserted again."""
         name = self.name_table(copy.stream)
-        last = self.read_history(copy.task)
-        shard = SinkContext(task=copy.task, run=last.run, shard="", generation=last.generation, key=copy.key)
-        self.open_shard(replace(shard, mode="upsert"))
+        self._shard = SinkContext(task=copy.task, run="", shard="", key=copy.key, mode="upsert")  # it fences no run
+        self._run = RunEntry(0, upserts=True, is_staged=False)
+        self._is_mirror = False
+        self._evolutions = {}
         rows = replace(_strip_change_fields(repair.rows) if copy.changes else repair.rows, stream=copy.stream)
         try:
             write = self.convert_batch(rows) if rows.records else _Write(name, ChangeStep())
@@ -488,11 +478,3 @@ def _strip_change_fields(batch: Batch) -> Batch:
     fields = tuple(field for field in batch.schema.fields if field.name not in CHANGE_FIELDS)
     records = [{name: value for name, value in row.items() if name not in CHANGE_FIELDS} for row in batch.records]
     return replace(batch, records=records, schema=replace(batch.schema, fields=fields))
-
-
-def _is_new_generation(task: Task, generation: int) -> bool:
-    return task.published is not None and task.published[0] < generation
-
-
-def _build_superseded_error(run: str, newer: str) -> Permanent:
-    return Permanent(f"run {run} was superseded by run {newer}, so its records were discarded", code="superseded")

@@ -1,9 +1,10 @@
-"""The rules that all sinks with tables share. Each sink stores its state in its own way.
+"""What the built-in sinks with tables share. Each sink stores its state in its own way.
 
-    runs       decides which run replaces which when a sink publishes
-    positions  encodes and compares the positions that sinks store, and buffers batches until a commit
-    options    the options that these sinks have in common
-    sites      the columns and rules of a table that many sites share
+    buffer  holds batches until a commit
+    sites   the columns and rules of a table that many sites share
+
+The rules for runs, positions, deletes and columns are in `collect_node.plugin.runs` and `collect_node.plugin.tables`,
+because sinks in other packages need them too.
 
 May import only `collect_node.plugin`.
 """

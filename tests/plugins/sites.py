@@ -64,7 +64,8 @@ class Site:
     @contextlib.asynccontextmanager
     async def open_sink(self) -> AsyncIterator[Any]:
         plugin, table = self.destination.plugin, dict(self.destination.options)
-        table |= {"on_delete": "delete"} if self.mode in ("sweep", "mirror", "keyless") else {}
+        table |= {"on_delete": "delete"} if self.mode == "sweep" else {}
+        table |= {"on_delete": "keep"} if self.mode == "marks" else {}
 
         async def create_sink(stream: str | None) -> Sink[Any]:
             options = msgspec.convert(table if stream is None else fill_stream_name(table, stream), plugin.Options)

@@ -133,11 +133,9 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     if arguments.incremental:
         task |= {"mode": "incremental", "incremental": {"field": arguments.incremental}}
     if arguments.follow:
-        _follow_source(task, registry, keep_slot=arguments.keep_slot)
+        _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
-    if arguments.follow and sink.get("mode") == "append":  # a history deletes nothing
-        sink.pop("on_delete", None)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table
         sink |= (
@@ -170,9 +168,9 @@ def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> Non
             raise UsageError(f"--follow copies every change of whole tables, by their own keys; leave out --{option}")
 
 
-def _follow_source(task: Table, registry: Registry, *, keep_slot: bool) -> None:
+def _follow_source(task: Table, *, keep_slot: bool) -> None:
     """Turn a copy of tables into a mirror or a history of them."""
-    source, sink = task["source"], task["sink"]
+    source = task["source"]
     if source["plugin"] == "sql":
         source |= {"schema": schema} if (schema := source.get("schema") or find_default_schema(source)) else {}
         source.pop("exclude", None)
@@ -181,8 +179,6 @@ def _follow_source(task: Table, registry: Registry, *, keep_slot: bool) -> None:
     source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
     if source["plugin"] == "postgresql-changes":
         source["temporary_slot"] = not keep_slot
-    if registry.get_sink_traits(sink).mirrors_changes:
-        sink["on_delete"] = "delete"
     task["mode"] = "incremental"
 
 

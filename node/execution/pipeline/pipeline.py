@@ -210,6 +210,8 @@ class Pipeline:
             self._sinks.on_source_end(self._read_to, self.progress.letters)
             await self._finish_run()
         await self._commit_last_writes()
+        if self._exhausted and self._read_to is None:
+            await self._commit_empty_stream()
         self._record_stage_time("sinks")
         await self._close_source()
 
@@ -350,6 +352,16 @@ class Pipeline:
             await self._await_background_commit()
             await self._commit_shielded(last=True)
         self._step = self._source_step
+
+    async def _commit_empty_stream(self) -> None:
+        if self._control.stop_reason is not StopReason.STOP and not self.published:
+            self._step = ""
+            self._control.shielded = True
+            try:
+                await self._sinks.commit_empty_stream()
+            finally:
+                self._control.shielded = False
+            self._step = self._source_step
 
     async def _commit_shielded(self, *, last: bool, flush: bool = False) -> None:
         if (self._dirty or self.progress.letters.uncommitted) and (flush or not self._continues):

@@ -25,6 +25,7 @@ from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHist
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.host.plugins import JobPlugins
@@ -262,7 +263,9 @@ def keeps_deleted_rows(plugins: JobPlugins, index: int) -> bool:
     table = plugins.spec.sink[index]
     reads_all = plugins.spec.mode == "full"
     if table.get("mode") == "upsert" or (plugins.captures_changes and table.get("mode") != "append"):
-        on_delete = table.get("on_delete")
+        if plugins.writes_to_buffer:  # a site does not know the options of the real sink
+            return True
+        on_delete = choose_on_delete(table.get("on_delete"), changes=plugins.captures_changes)
         return not (on_delete == "delete" and (reads_all or plugins.captures_changes))
     return table.get("mode") == "append" or not reads_all
 

@@ -45,11 +45,14 @@ class ShardSink:
     active: bool = False
     finished: bool = False
     after_reject: Callable[[], Awaitable[None]] | None = None
+    _has_announcement: bool = False
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
         taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+        if batch.schema.fields and not (batch.records or batch.change):
+            self._has_announcement = True
         if self.plugin.refuses_at_commit:
             self._uncommitted.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
         return taken
@@ -64,6 +67,7 @@ class ShardSink:
                 await require_capability(self.plugin, Flushable).flush(self.position)
             elif not is_same_position(self.position, to.position):
                 await self.plugin.commit(self.position, to)
+                self._has_announcement = False
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
             count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
@@ -72,6 +76,12 @@ class ShardSink:
             return count
         self.position, self._uncommitted = self.position if to is None else to.position, []
         return 0
+
+    async def commit_empty_stream(self) -> None:
+        """Commit the schema of a stream that has no records, so that it gets its table. The position stays None."""
+        if self._has_announcement and self.position is None:
+            await self.plugin.commit(None, Checkpoint())
+        self._has_announcement = False
 
     async def collect_earlier_rejects(self, batch: Batch) -> None:
         """Collect the records that the sink rejects in a batch before its position, without writing."""
@@ -234,6 +244,12 @@ class ShardSinks:
                 self.step = sink.step
                 while refused := await sink.commit(to):
                     await on_refused(refused if sink is self._sinks[-1] else 0)
+
+    async def commit_empty_stream(self) -> None:
+        """At the end of a source whose position has not moved, commit the schema that it has announced."""
+        for sink in self._sinks:
+            self.step = sink.step
+            await sink.commit_empty_stream()
 
     async def close(self) -> list[Exception]:
         """Shut down all sinks. Returns their errors; nothing committed depends on them."""

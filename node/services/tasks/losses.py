@@ -3,8 +3,8 @@
 The decision looks at the commands that an action writes, and not at the action. So an edit, a full refresh, a reset and
 a repeated submit are treated alike: each makes streams start over, and the next run then replaces their copies.
 
-Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror with
-`on_delete = "delete"` do. All other copies keep rows that the source may no longer have.
+Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror that
+follows deletes do. All other copies keep rows that the source may no longer have.
 
 A plain full copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
 before a change that starts the copy over.
@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from collect_node.plugin import Source
+from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -294,7 +295,7 @@ class TaskLosses:
             mode = self._get_write_mode(stream, index)
             if stream.mode not in ("full", "changes"):
                 return True
-            if mode == "upsert" and not _follows_deletes(self._spec.sink[index]):
+            if mode == "upsert" and not _follows_deletes(self._spec.sink[index], changes=stream.mode == "changes"):
                 return True
             if mode == "append" and stream.mode == "full":  # a history of changes is never replaced
                 return True
@@ -332,8 +333,8 @@ class TaskLosses:
         return tuple(name for stream in chosen for name in ([stream.name] if stream.name else whole))
 
 
-def _follows_deletes(sink: PluginTable) -> bool:
-    return sink.get("on_delete") == "delete"
+def _follows_deletes(sink: PluginTable, *, changes: bool) -> bool:
+    return choose_on_delete(sink.get("on_delete"), changes=changes) == "delete"
 
 
 def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:

@@ -15,5 +15,5 @@
     copies      finds the published files, for `collect diff`
     export      reads the published result back, for `collect task export`
 
-`plugins.tables.runs` decides which runs the manifest lists.
+`collect_node.plugin.runs` decides which runs the manifest lists.
 """

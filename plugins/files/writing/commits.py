@@ -19,9 +19,9 @@ import msgspec
 
 from collect_node.plugin import Permanent, Position
 from collect_node.plugin.data import Token
+from collect_node.plugin.runs import encode_position
 from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.files.stores.store import FileStore
-from plugins.tables.positions import encode_position
 
 OWNER_FILE = ".collect-owner"
 COMMITS_FOLDER = "_commits"

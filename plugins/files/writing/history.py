@@ -47,9 +47,9 @@ from collect_node.plugin import (
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import CHANGE, PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.runs import build_superseded_error, require_position
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
-from plugins.tables.positions import is_same_position
 
 JOURNAL_TABLE = "_collect_changes"
 """Stands for `{stream}` in the path of the journal. No source follows a table with this name."""
@@ -181,7 +181,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         self._context, self._journal = context, await self._recover_journal(context.task, context.generation)
         journal, end = self._journal, _find_run_end(self._journal, context)
         if (journal.generation, journal.log.run * context.changes) > (context.generation, context.run):
-            raise Permanent(f"run {context.run} was replaced by a newer one", code="superseded")
+            raise build_superseded_error(context.run)
         return Checkpoint(end.position, end.records)
 
     async def write(self, batch: Batch) -> None:
@@ -238,8 +238,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         journal, context = self._journal, self._context
-        if not is_same_position(expected, (end := _find_run_end(journal, context)).position):
-            raise PositionMoved(end.position)
+        end = _find_run_end(journal, context)
+        require_position(end.position, expected)
         await _run_for_tables(self._shards, self._commit_table)
         pending = {table: [shard.records for shard in shards] for table, shards in self._shards.items()}
         end = RunEnd(context.run, to.position, end.records + sum(map(sum, pending.values())))

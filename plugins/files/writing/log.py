@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Position, Retryable
+from collect_node.plugin.runs import PublishedResult, RunRank, rank_run, select_published_runs
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
@@ -31,7 +32,6 @@ from plugins.files.writing.commits import (
     load_record,
     read_opened_run,
 )
-from plugins.tables.runs import PublishedResult, RunRank, rank_run, select_published_runs
 
 LOG_FOLDER = f"{COMMITS_FOLDER}/@log"
 PAGES_FOLDER = "_manifests"

@@ -9,6 +9,7 @@ import json
 from dataclasses import dataclass
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
+from collect_node.plugin.runs import rank_run
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
     CommitChain,
@@ -22,7 +23,6 @@ from plugins.files.writing.folder import OutputFolder
 from plugins.files.writing.log import PageLost, PublishedRun, PublishLog, ShardEnd, is_forgotten_run
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
-from plugins.tables.runs import rank_run
 
 
 def build_lost_files_error(path: str, what: str) -> Retryable:

@@ -56,6 +56,7 @@ from collect_node.plugin.context import Roots
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
@@ -92,7 +93,6 @@ from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.option_kinds import STORE_ACCESS
-from plugins.tables.positions import is_same_position
 from plugins.tables.sites import name_sites_owner
 
 SUFFIXES = {

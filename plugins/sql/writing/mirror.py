@@ -32,6 +32,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node.plugin.runs import require_position
+from collect_node.plugin.tables import (
+    OnDelete,
+)
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition
 from plugins.sql.writing.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -39,8 +43,7 @@ from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import COUNTS, NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import MAX_REFUSALS, OnDelete, RefusedWrite, TableWrite, name_staging_table
-from plugins.tables.positions import is_same_position
+from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
 from plugins.tables.sites import build_lost_rows_error
 
 MAX_RECORDS, MAX_BYTES = 60_000, 32 << 20
@@ -286,8 +289,7 @@ class Mirror(SinkPart):
         await self._transaction.enter_async_context(self.db.transaction())
         await self.state.check_fence(self.context)
         stored = await self.state.read_checkpoint(self.context.run, self.context.shard) or NEW_CHECKPOINT
-        if not is_same_position(stored.position, expected):
-            raise PositionMoved(stored.position)
+        require_position(stored.position, expected)
         self._stored = stored.committed_records or 0
         await self.db.make_constraints_immediate()
 

@@ -8,15 +8,22 @@ table. If that step is missed, the next publish drops them.
 import dataclasses
 from collections.abc import Iterable, Sequence
 
-from collect_node.plugin import Permanent, Retryable, RunSummary
+from collect_node.plugin import Retryable, RunSummary
+from collect_node.plugin.runs import (
+    Publication,
+    build_superseded_error,
+    decide_publication,
+    rank_run,
+)
+from collect_node.plugin.tables import (
+    OnDelete,
+)
 from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import OnDelete
-from plugins.tables.runs import Publication, decide_publication, rank_run
 
 
 @dataclasses.dataclass(eq=False)
@@ -122,11 +129,7 @@ class SqlPublisher(SinkPart):
             shard for shard, position, records, status in rows if position is None or (records and status == STAGED)
         }
         if not lost.isdisjoint(run.shards):
-            raise Permanent(
-                f"{self.db.label}: run {run.run} was superseded by run {last_published[1]}, which was published "
-                "first; its records were discarded: submit the task again",
-                code="superseded",
-            )
+            raise build_superseded_error(run.run, last_published[1])
 
     async def _check_staging_complete(self) -> None:
         """Raise Retryable if committed records are missing, because somebody removed the tables.

@@ -23,6 +23,7 @@ from collect_node.plugin.copies import (
     StoredCopy,
     digest_rows,
 )
+from collect_node.plugin.tables import DELETED_AT, OnDelete
 from collect_node.plugin.values import convert_value
 from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or, match_keys
 from plugins.sql.reading import relation
@@ -32,11 +33,10 @@ from plugins.sql.reading.scan import FIRST_ROWS, KeysetScan
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
-from plugins.sql.writing.state import DELETED_AT, TABLES, TARGETS
+from plugins.sql.writing.state import TABLES, TARGETS
 from plugins.sql.writing.writer import (
     ROWS_PER_STATEMENT,
     Destination,
-    OnDelete,
     PendingRecords,
     ShardWriter,
     TableWrite,

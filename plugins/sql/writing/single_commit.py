@@ -6,12 +6,16 @@ and the run takes the usual steps.
 
 from collections.abc import Mapping, Sequence
 
-from collect_node.plugin import Checkpoint, CollectError, PositionMoved
+from collect_node.plugin import Checkpoint, CollectError
+from collect_node.plugin.runs import (
+    Publication,
+    decide_publication,
+    require_position,
+)
 from plugins.sql.database import Row
 from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.state import PUBLISHED
 from plugins.sql.writing.writer import PendingRecords, ShardWriter
-from plugins.tables.runs import Publication, decide_publication
 
 _DECLINED_CODES = ("column", "value", "refused", "conflict", "type")
 
@@ -48,8 +52,7 @@ async def _store_run(
         await state.check_fence(context)
         stored = await state.read_checkpoint(context.run, context.shard)
         adds_rows = publication is Publication.APPEND or (publication is Publication.REPLACE and not writer.staged)
-        if stored is not None and stored.position is not None:
-            raise PositionMoved(stored.position)
+        require_position(stored.position if stored else None, None)
         if not adds_rows or stored is None:
             return None
         await db.make_constraints_immediate()

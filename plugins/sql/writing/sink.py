@@ -29,7 +29,6 @@ from collect_node.plugin import (
     Flushable,
     Permanent,
     Position,
-    PositionMoved,
     RecordError,
     RecordsRefused,
     Repairable,
@@ -41,7 +40,18 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
+from collect_node.plugin.runs import (
+    Publication,
+    decide_publication,
+    is_same_position,
+    require_position,
+)
+from collect_node.plugin.tables import (
+    OnDeleteOption,
+    choose_on_delete,
+    find_ignored_deletes,
+)
 from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.capabilities import CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
@@ -69,9 +79,7 @@ from plugins.sql.writing.state import (
 )
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
-from plugins.sql.writing.writer import OnDelete, PendingRecords, RefusedWrite, ShardWriter
-from plugins.tables.positions import is_same_position
-from plugins.tables.runs import Publication, decide_publication
+from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter
 
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
@@ -100,15 +108,7 @@ class SqlSinkOptions(SqlTableOptions):
         ),
     ] = {}
 
-    on_delete: Annotated[
-        OnDelete,
-        about(
-            "With `upsert`: what happens to rows that were deleted in the source. `soft_delete` writes the time "
-            "into the column `_deleted_at`. A full run finds such rows at its end; "
-            "a source of changes reports them.",
-            "delete",
-        ),
-    ] = "keep"
+    on_delete: OnDeleteOption = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -125,8 +125,7 @@ class SqlSinkOptions(SqlTableOptions):
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
-        if self.on_delete != "keep" and usage.mode != "upsert":
-            yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+        yield from find_ignored_deletes(self.on_delete, usage)
 
 
 class SqlSink(
@@ -169,6 +168,11 @@ class SqlSink(
         return choose(field) if choose else None
 
     @property
+    def _sweeps_rows(self) -> bool:
+        """Whether a full upsert deletes or marks the rows that it has not seen."""
+        return choose_on_delete(self.options.on_delete, changes=False) != "keep"
+
+    @property
     def needs_commit(self) -> bool:
         if self._mirror is not None:
             return self._mirror.is_full
@@ -193,7 +197,7 @@ class SqlSink(
             self._admitted.add(name)
 
     async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
-        await self._verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+        await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
         async with db.transaction():
             published = await self._state.claim_target(context)
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
@@ -207,7 +211,14 @@ class SqlSink(
         if not staged:
             await db.enforce_constraints()
         if context.changes and context.mode == "upsert":
-            self._mirror = Mirror(db, self._state, self._schemas, self._ownership, context, self.options.on_delete)
+            self._mirror = Mirror(
+                db,
+                self._state,
+                self._schemas,
+                self._ownership,
+                context,
+                choose_on_delete(self.options.on_delete, changes=True),
+            )
             return stored
         self._writer = ShardWriter(
             db,
@@ -218,7 +229,7 @@ class SqlSink(
             staged=staged,
             replaces=context.replaces or starts_over,
             table_per_stream=STREAM_PLACEHOLDER in self.options.table,
-            on_delete=self.options.on_delete,
+            on_delete=choose_on_delete(self.options.on_delete, changes=False),
             starts_over=starts_over,
         )
         if STREAM_PLACEHOLDER not in self.options.table:
@@ -299,7 +310,7 @@ class SqlSink(
 
     async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
         """Write into the user's table itself, if the run deletes no rows and the table can stay as it is."""
-        deletes = run.replaces and (self._status == STAGED or self.options.on_delete != "keep")
+        deletes = run.replaces and (self._status == STAGED or self._sweeps_rows)
         if deletes or self._announced or self._context.changes or STREAM_PLACEHOLDER in self.options.table:
             return False
         publisher = await self._create_publisher(run)
@@ -309,7 +320,7 @@ class SqlSink(
         return True
 
     async def commit_first_run(self, run: FirstRun) -> bool:
-        simple = self.options.on_delete == "keep" and STREAM_PLACEHOLDER not in self.options.table
+        simple = not self._sweeps_rows and STREAM_PLACEHOLDER not in self.options.table
         return simple and await commit_in_group(self.context, run)
 
     async def publish(self, run: RunSummary) -> None:
@@ -390,7 +401,9 @@ class SqlSink(
         try:
             state, schemas = StateTables(db, options.schema, copy.task, name), SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
-            yield TableCopy(db, state, schemas, ownership, copy, name, options.on_delete)
+            yield TableCopy(
+                db, state, schemas, ownership, copy, name, choose_on_delete(options.on_delete, changes=copy.changes)
+            )
         finally:
             await db.close()
 
@@ -431,7 +444,7 @@ class SqlSink(
     ) -> Mapping[str, Position]:
         verifier = await self._get_verifier(context.task)
         async with verifier.db.combine_statements():
-            await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+            await verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
             return await verifier.verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
@@ -456,7 +469,14 @@ class SqlSink(
         db = await self._ensure_connected(run.task)
         transfer = RowTransfer(db, self._schemas, self._ownership)
         return SqlPublisher(
-            db, self._state, self._schemas, self._ownership, self._verifier, transfer, run, self.options.on_delete
+            db,
+            self._state,
+            self._schemas,
+            self._ownership,
+            self._verifier,
+            transfer,
+            run,
+            choose_on_delete(self.options.on_delete, changes=False),
         )
 
     async def _get_verifier(self, task: str) -> SqlVerifier:
@@ -525,8 +545,7 @@ class SqlSink(
                 await state.select_rows(TARGETS, "run", db.for_update)
             await state.check_fence(context)
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
-            if not is_same_position(stored.position, expected):
-                raise PositionMoved(stored.position)
+            require_position(stored.position, expected)
             await db.make_constraints_immediate()
             if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)

@@ -23,10 +23,12 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
+from collect_node.plugin.runs import (
+    encode_position,
+    require_current_run,
+)
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
-from plugins.tables.positions import encode_position
-from plugins.tables.runs import rank_run
 
 TARGETS = "_collect_targets"
 POSITIONS = "_collect_positions"
@@ -45,7 +47,6 @@ _COLUMNS = {
 STREAM_PLACEHOLDER = "{stream}"
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
-DELETED_AT = "_deleted_at"
 """The column of the user's table that has the time of a soft deletion."""
 STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
@@ -103,7 +104,7 @@ class StateTables:
         await self.upsert_row(TARGETS, {})  # so that there is a row to lock
         [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
         if row[1] is not None:
-            _refuse_older_run(context, *row[:2])
+            require_current_run((context.generation, context.run), row[:2])
         await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
         return await self._find_predecessor(context.generation) if row[3] is None else (row[2], row[3])
 
@@ -151,7 +152,7 @@ class StateTables:
     async def check_fence(self, context: SinkContext) -> None:
         """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
         for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
-            _refuse_older_run(context, generation, run)
+            require_current_run((context.generation, context.run), (generation, run))
 
     async def read_last_published_run(self, generation: int = 0) -> tuple[int, str] | None:
         """Return generation and name of the run that was published last. `generation`: that of the next one."""
@@ -217,8 +218,3 @@ class StateTables:
         """Build a condition on columns that have these values."""
         fields = {**self._scope, **fields}
         return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), [*fields.values()]
-
-
-def _refuse_older_run(context: SinkContext, generation: int, run: str) -> None:
-    if rank_run(generation, run) > rank_run(context.generation, context.run):
-        raise Permanent(f"run {context.run} was superseded by run {run}", code="superseded")

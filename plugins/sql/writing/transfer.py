@@ -7,6 +7,10 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
+from collect_node.plugin.tables import (
+    OnDelete,
+    build_foreign_rows_error,
+)
 from plugins.sql.database import (
     EVERY_ROW,
     PLACEHOLDER,
@@ -29,7 +33,7 @@ from plugins.sql.writing.constraints import (
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
-from plugins.sql.writing.writer import RUN_COLUMN, OnDelete, build_soft_delete, name_key_table
+from plugins.sql.writing.writer import RUN_COLUMN, build_soft_delete, name_key_table
 
 
 class RowTransfer:
@@ -262,11 +266,7 @@ class RowTransfer:
 
     async def _check_table_empty(self, table: str) -> None:
         if await self._schemas.has_own_rows(table):
-            raise Permanent(
-                f"table {table!r} of {self._db.label} has rows from elsewhere, which a full run would delete; "
-                "choose another table, or empty this one and retry",
-                code="table-taken",
-            )
+            raise build_foreign_rows_error(f"table {table!r} of {self._db.label}")
 
     async def _delete_replaced_rows(
         self, table: str, keys: Sequence[ForeignKey], shards: SqlCondition

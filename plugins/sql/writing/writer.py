@@ -14,7 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +33,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.tables import (
+    DELETED_AT,
+    OnDelete,
+)
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
 from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
@@ -40,13 +44,12 @@ from plugins.sql.writing.constraints import StagingCheck, delete_rows, plan_stag
 from plugins.sql.writing.fitting import FittedBatch, TableFitter, TablePlan, build_site_key_error
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SinkPart
-from plugins.sql.writing.state import DELETED_AT, SHARD_COLUMN, TABLES
+from plugins.sql.writing.state import SHARD_COLUMN, TABLES
 from plugins.sql.writing.swap import plan_swap
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-OnDelete = Literal["keep", "delete", "soft_delete"]
 RUN_COLUMN = "_collect_run"
 """The column of the table of keys that names the run."""
 MAX_REFUSALS = 1000

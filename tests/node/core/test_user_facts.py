@@ -2,9 +2,9 @@
 
 import pytest
 
+from collect_node.plugin.runs import rank_run
 from node.core.user_facts import derive_run_id
 from node.spec.schedule import format_run_instant
-from plugins.tables.runs import rank_run
 from state.facts import FIRST_RUN
 
 NOW_MS = 1_700_000_000_500

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Field, InvalidOption, Permanent, Retryable, Type, build_schema
 from collect_node.plugin.testing import make_context
 from node.spec.addresses import build_sink, build_source
-from plugins.clickhouse.columns import choose_field, format_column, format_type, merge_fields, parse_native_type
+from plugins.clickhouse.columns import choose_field, format_column, format_type, merge_columns, parse_native_type
 from plugins.clickhouse.sink import ClickHouseSink
 from plugins.net import NetworkRules
 from tests.plugins.generated_types import TYPES
@@ -23,9 +23,9 @@ def test_a_column_tells_its_type(kind: Type) -> None:
 
 def test_merged_columns_hold_both_tables() -> None:
     first, second = build_schema(("a", "b"), a="int8", b="date"), build_schema(("a",), a="uint8", c="text")
-    assert merge_fields(first.fields, second.fields) == [*build_schema(("a",), a="int16", b="date", c="text").fields]
-    with pytest.raises(ValueError, match="'b' has the types date and text"):
-        merge_fields(first.fields, build_schema(b="text").fields)
+    assert merge_columns(first.fields, second.fields) == [*build_schema(("a",), a="int16", b="date", c="text").fields]
+    with pytest.raises(Retryable, match="'b' is date in one shard and text in another"):
+        merge_columns(first.fields, build_schema(b="text").fields)
 
 
 def test_a_url_chooses_the_plugin() -> None:

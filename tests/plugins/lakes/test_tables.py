@@ -231,7 +231,7 @@ async def test_rows_of_another_task_are_replaced_only_on_request(lake: Lake) -> 
     sink = await lake.create_sink()
     assert (await sink.read_content(TASK_ID)).is_foreign
     for task in (TASK_ID, "other"):
-        with pytest.raises(Permanent, match="rows that this task has not written"):
+        with pytest.raises(Permanent, match="which this task has not written"):
             await lake.load([{"id": 3}], replaces=True, task=task)
     await sink.take_over(TASK_ID)
     await lake.load([{"id": 3}], replaces=True)

@@ -13,7 +13,7 @@ from deltalake import write_deltalake
 from pyiceberg.catalog.sql import SqlCatalog
 from pymongo import MongoClient
 
-from collect_node.plugin import Record, Schema
+from collect_node.plugin import Record, Schema, Sink
 from collect_node.plugin.table_suite import TableTarget
 from collect_node.plugin.testing import FolderRoots
 from plugins.clickhouse.sink import ClickHouseSink
@@ -28,7 +28,7 @@ WITHOUT_JSON = TableTarget.column_types - {"json"}
 
 
 class SqlTarget(TableTarget):
-    sink = SqlSink
+    sink: type[Sink[Any]] = SqlSink
     declarations: Mapping[str, str] = {"int32": "integer", "int64": "bigint", "text": "text", "json": "json"}
     table_options = ""
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.plugin import RunSummary, ordering
-from plugins.tables.runs import Publication, decide_publication, select_published_runs
+from collect_node.plugin.runs import Publication, decide_publication, select_published_runs
 
 IDS = [
     "0-submit",

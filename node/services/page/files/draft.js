@@ -151,7 +151,6 @@ function followChanges(task, draft) {
   if (!hasTables(draft)) return;
   task.source.plugin = draft.source.entry.changes;
   if (draft.run.publication) task.source.publication = draft.run.publication;
-  if (mirrorsDeletes(draft)) task.sink.on_delete ??= 'delete';
 }
 
 /** Whether the destination can hold a mirror. Others get a history of the changes. */

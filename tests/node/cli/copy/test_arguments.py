@@ -118,10 +118,11 @@ def test_the_table_of_a_file_may_name_a_schema(
     assert "To run it regularly" not in advice
 
 
-@pytest.mark.parametrize(("more", "on_delete"), [([], "delete"), (["--set", "sink.mode=append"], None)])
-def test_a_database_may_get_a_history(more: list[str], on_delete: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("more", [[], ["--set", "sink.mode=append"]])
+def test_a_database_may_get_a_history(more: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})
     monkeypatch.setattr("node.tuning.tune_interpreter", lambda: None)
     addresses = ["postgresql://me@127.0.0.1/shop", "clickhouse://127.0.0.1/olap"]
     assert run_command(["copy", *addresses, "--follow", *more, "--save", "t.toml"]) == 0
-    assert tomllib.loads(Path("t.toml").read_text())["sink"].get("on_delete") == on_delete
+    assert "on_delete" not in tomllib.loads(Path("t.toml").read_text())["sink"]
+    assert run_command(["copy", *addresses, "--follow", "--set", "sink.on_delete=keep", "--save", "kept.toml"]) == 2

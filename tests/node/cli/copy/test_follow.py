@@ -233,7 +233,7 @@ def test_a_mirror_is_saved_as_a_task() -> None:
     collect_node.copy("postgresql://me@localhost/shop", "m.db", follow=True, keep_slot=True, save="shop.toml")
     task = tomllib.loads(Path("shop.toml").read_text())
     assert (task["source"]["idle_timeout"], task["source"]["temporary_slot"]) == ("never", False)
-    assert (task["mode"], task["sink"]["on_delete"]) == ("incremental", "delete")
+    assert (task["mode"], task["sink"].get("on_delete")) == ("incremental", None)
 
 
 def try_source(url: str, *arguments: str, more: object = None, **options: str) -> subprocess.CompletedProcess[str]:

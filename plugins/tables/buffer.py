@@ -1,4 +1,4 @@
-"""Positions in sinks: how they are stored and compared, and the batches that wait to be stored with them."""
+"""Buffers the batches that wait to be stored with their positions."""
 
 from typing import Any
 
@@ -10,16 +10,6 @@ MAX_BUFFERED_RECORDS = 10_000
 """A sink asks for a commit at this many records. Even a small record may take 2 KB of memory."""
 MAX_BUFFERED_BYTES = 8_000_000
 """A sink also asks for a commit at this many bytes."""
-
-
-def encode_position(position: Position) -> str:
-    """Encode a position or a cursor as JSON. Equal values give equal text, so a server can compare them."""
-    return msgspec.json.encode(position, order="deterministic").decode()
-
-
-def is_same_position(first: Position, second: Position) -> bool:
-    """Tell whether a sink would store two positions as the same text. Unlike in Python, 1, 1.0 and true differ."""
-    return encode_position(first) == encode_position(second)
 
 
 class BufferedBatch(msgspec.Struct):

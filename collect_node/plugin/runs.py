@@ -1,4 +1,4 @@
-"""Decides which run replaces which. Every sink that can replace earlier runs asks `select_published_runs`.
+"""Decides which run replaces which, and which writer may commit. All sinks share these rules.
 
 Runs are ordered by generation, then by id. The published result consists of runs of the newest generation that has a
 complete run. It begins with the last complete run that replaces earlier ones, and includes the appending runs after it.
@@ -7,10 +7,14 @@ only while no run is complete.
 """
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from collect_node.plugin import RunSummary, ordering
+import msgspec
+
+from collect_node.plugin import ordering
+from collect_node.plugin.data import Position, RunSummary
+from collect_node.plugin.errors import Permanent, PositionMoved
 
 RunRank = tuple[int, Any, str]
 
@@ -93,3 +97,38 @@ def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Pub
     if result.is_superseded(*previous):
         return Publication.REPLACE
     return Publication.APPEND if len(result.runs) == 2 else Publication.DEFER
+
+
+def require_current_run(run: tuple[int, str], newest: Sequence[Any] | None) -> None:
+    """Raise Permanent (code "superseded") if a newer run has taken over the destination.
+
+    Args:
+        run: The generation and the id of the run that wants to write.
+        newest: The same for the newest run that the sink knows; None if it knows none.
+
+    """
+    if newest and rank_run(*newest) > rank_run(*run):
+        raise build_superseded_error(run[1], newest[1])
+
+
+def build_superseded_error(run: str, newer: str = "") -> Permanent:
+    """Build the error for a run that has come too late. `newer`: the id of the run that came first, if it is known."""
+    other = f"run {newer}" if newer else "a newer run"
+    problem = f"run {run} was superseded by {other}, so its unpublished records were discarded"
+    return Permanent(f"{problem}; to collect them, run the task again", code="superseded")
+
+
+def encode_position(position: Position) -> str:
+    """Encode a position or a cursor as JSON. Equal values give equal text, so a server can compare them."""
+    return msgspec.json.encode(position, order="deterministic").decode()
+
+
+def is_same_position(first: Position, second: Position) -> bool:
+    """Tell whether a sink would store two positions as the same text. Unlike in Python, 1, 1.0 and true differ."""
+    return encode_position(first) == encode_position(second)
+
+
+def require_position(stored: Position, expected: Position) -> None:
+    """Raise PositionMoved if another writer has committed the shard. Call it within the atomic step of a commit."""
+    if not is_same_position(stored, expected):
+        raise PositionMoved(stored)

@@ -1,0 +1,251 @@
+"""Decides what a commit and a publication do, for a sink that keeps the state of a task in one document. No I/O.
+
+The sink loads the `Journal`, calls one of its methods, and stores the changed journal together with the rows that the
+method has made visible, in one atomic step. If a method raises an error, the sink stores nothing.
+
+A run is *staged* if its rows stay hidden until it is published. That holds for `append` and `replace`, and for an
+upsert that must replace the stored rows. Other upserts and change streams become visible with each commit.
+
+Invariant: once a run has opened the destination, no older run changes a row by its key.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin.data import Checkpoint, Position, RunSummary, SinkContext, SinkHistory
+from collect_node.plugin.errors import Permanent, Retryable
+from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin.runs import (
+    Publication,
+    build_superseded_error,
+    decide_publication,
+    rank_run,
+    require_current_run,
+    require_position,
+)
+from collect_node.plugin.tables import OnDelete, choose_on_delete, merge_fields
+from collect_node.plugin.types import Field
+
+Staged = TypeVar("Staged")
+"""How a sink finds hidden rows again, such as the name of a staging table. msgspec must be able to encode it."""
+
+
+class ShardEntry(msgspec.Struct, Generic[Staged], omit_defaults=True):
+    """`checkpoint`: the position and the highest cursor value, as JSON. `staged`: table -> its hidden rows."""
+
+    checkpoint: str = "[null,null]"
+    records: int = 0
+    staged: dict[str, list[Staged]] = {}
+
+    def to_checkpoint(self) -> Checkpoint:
+        position, max_cursor = from_json(self.checkpoint)
+        return Checkpoint(position, self.records, max_cursor)
+
+
+class RunEntry(msgspec.Struct, Generic[Staged], omit_defaults=True):
+    """A run that has committed, or has opened the destination.
+
+    Attributes:
+        upserts: It changes rows by their key.
+        is_staged: Its rows stay hidden until it is published.
+        starts_over: It is of a newer generation than the published rows, so their columns need not be kept.
+        columns, keys: Table -> the columns and the key of the hidden rows.
+
+    """
+
+    generation: int
+    upserts: bool = False
+    is_staged: bool = True
+    starts_over: bool = False
+    shards: dict[str, ShardEntry[Staged]] = {}
+    columns: dict[str, list[Field]] = {}
+    keys: dict[str, list[str]] = {}
+
+
+class TableChange(msgspec.Struct, Generic[Staged], kw_only=True):
+    """Hidden rows that become visible in one table.
+
+    Attributes:
+        rows: In the order of their writing. Of several rows with one key, the last one stays.
+        upserts: The rows are merged by `key`. Otherwise they are appended.
+        replaces: The stored rows are deleted first. If others have written some, raise `build_foreign_rows_error`.
+        starts_over: With `replaces`: the columns that the sink has made need not be kept either.
+        may_merge: With `replaces`: if others have written rows, merge instead of raising the error.
+
+    """
+
+    table: str
+    rows: list[Staged] = []
+    columns: list[Field] = []
+    key: list[str] = []
+    upserts: bool = False
+    replaces: bool = False
+    starts_over: bool = False
+    may_merge: bool = False
+
+
+class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
+    """What one task has done in one destination.
+
+    Attributes:
+        identity: The text of `write_identity`.
+        opened: The generation and the id of the newest run that upserts or follows a log. It fences older runs.
+        published: The same for the newest run that was published.
+        min_rows: Table -> how many rows it must at least have. The sink keeps it up to date.
+
+    """
+
+    identity: str = ""
+    opened: tuple[int, str] | None = None
+    published: tuple[int, str] | None = None
+    runs: dict[str, RunEntry[Staged]] = {}
+    min_rows: dict[str, int] = {}
+
+    @property
+    def history(self) -> SinkHistory:
+        generation, run = self.published or (0, "")
+        return SinkHistory(identity=self.identity, generation=generation, run=run)
+
+    def open_run(self, shard: SinkContext, on_delete: OnDelete | None) -> RunEntry[Staged]:
+        """Return the run of a shard, and add it if it is new. Store the journal if `opened` has changed.
+
+        Raises:
+            Permanent: A newer run has superseded it, or an upsert has no key.
+
+        """
+        upserts = shard.mode == "upsert"
+        if upserts and not (shard.key or shard.changes):
+            raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
+        this = (shard.generation, shard.run)
+        if upserts or shard.changes:
+            require_current_run(this, self.opened)
+            self.opened = this
+        if shard.run not in self.runs:
+            require_current_run(this, self.published)
+            if shard.changes:  # such a run may never be published, so its predecessors are removed now
+                self.runs = {}
+            starts_over = not shard.changes and self._is_new_generation(shard.generation)
+            deletes = shard.replaces and choose_on_delete(on_delete, changes=False) == "delete"
+            is_staged = not shard.changes and (not upserts or starts_over or deletes)
+            self.runs[shard.run] = RunEntry(shard.generation, upserts, is_staged, starts_over)
+        return self.runs[shard.run]
+
+    def get_checkpoint(self, run: str, shard: str) -> Checkpoint:
+        """Return the last commit of a shard. Its position is None if there is none."""
+        return self.runs.get(run, RunEntry(0)).shards.get(shard, ShardEntry()).to_checkpoint()
+
+    def commit_shard(
+        self, shard: SinkContext, on_delete: OnDelete | None, expected: Position, to: Checkpoint
+    ) -> RunEntry[Staged]:
+        """Move a shard to a checkpoint that has `committed_records`. Returns its run.
+
+        If the run `is_staged`, pass the new rows to `stage_rows`. Otherwise make them visible.
+
+        Raises:
+            PositionMoved: The shard is not at `expected`.
+            Permanent: A newer run has superseded this one.
+
+        """
+        run = self.open_run(shard, on_delete)
+        entry = run.shards.setdefault(shard.shard, ShardEntry())
+        require_position(entry.to_checkpoint().position, expected)
+        entry.checkpoint = to_json([to.position, to.max_cursor]).decode()
+        entry.records = to.committed_records or 0
+        return run
+
+    def stage_rows(self, shard: SinkContext, change: TableChange[Staged]) -> None:
+        """Add the hidden rows of a commit, with their columns and key. Raises Retryable if shards differ in a type."""
+        run = self.runs[shard.run]
+        run.columns[change.table] = merge_fields(run.columns.get(change.table, ()), change.columns)
+        run.keys[change.table] = run.keys.get(change.table) or change.key
+        run.shards[shard.shard].staged.setdefault(change.table, []).extend(change.rows)
+
+    def publish_run(self, run: RunSummary, on_delete: OnDelete | None, table: str) -> list[TableChange[Staged]] | None:
+        """Publish a run, and return the changes to apply. None: store nothing, because the run is late or must wait.
+
+        Args:
+            run: The run.
+            on_delete: The option of the sink.
+            table: The option of the sink. A run that replaces empties this table even if it has no rows for it.
+
+        Raises:
+            Permanent: The run appends, but a newer run has discarded its records.
+            Retryable: The journal lacks records that the run has committed.
+
+        """
+        own = self.runs.get(run.run) or RunEntry(run.generation, upserts=bool(run.key))
+        replaces = run.replaces and (not own.upserts or choose_on_delete(on_delete, changes=False) == "delete")
+        publication = decide_publication(replace(run, replaces=replaces), self.published)
+        if publication is Publication.LATE and not (run.replaces or own.upserts) and own.is_staged and run.records:
+            raise build_superseded_error(run.run, self.history.run)
+        if publication in (Publication.LATE, Publication.DEFER) or self._would_undo_newer_run(run, own):
+            return None
+        shards = [own.shards[key] for key in run.shards if key in own.shards]
+        if len(shards) < len(run.shards) and sum(shard.records for shard in shards) < run.records:
+            raise Retryable("records that this run has committed are missing; run the task again", code="sink-lost")
+        empties = publication is Publication.REPLACE and own.is_staged
+        changes = _take_staged_rows(own, shards, [table] if empties and "{stream}" not in table else [])
+        for change in changes:
+            change.replaces = empties
+            change.starts_over = empties and self._is_new_generation(run.generation)
+            change.may_merge = own.upserts and not replaces
+        self.published = (run.generation, run.run)
+        if run.complete:
+            rank = rank_run(*self.published)
+            self.runs = {name: entry for name, entry in self.runs.items() if rank_run(entry.generation, name) >= rank}
+        return changes
+
+    def verify_shards(
+        self, run: str, shards: Sequence[str], is_stored: Callable[[Staged], bool], *, discard: bool
+    ) -> dict[str, Position]:
+        """Do what `Verifiable.verify_shards` describes. `is_stored`: tells whether hidden rows still exist."""
+        entries = self.runs.get(run, RunEntry(0)).shards
+        positions = {}
+        for key in filter(entries.__contains__, shards):
+            if all(is_stored(staged) for rows in entries[key].staged.values() for staged in rows):
+                positions[key] = entries[key].to_checkpoint().position
+            elif discard:
+                del entries[key]
+        return positions
+
+    def list_staged_rows(self) -> list[Staged]:
+        """List all hidden rows that are still needed. The sink may drop the others."""
+        shards = [shard for run in self.runs.values() for shard in run.shards.values()]
+        return [staged for shard in shards for rows in shard.staged.values() for staged in rows]
+
+    def discard_unpublished(self) -> None:
+        """Forget the runs that have hidden rows."""
+        for name, run in [*self.runs.items()]:
+            if any(rows for shard in run.shards.values() for rows in shard.staged.values()):
+                del self.runs[name]
+
+    def take_over(self) -> None:
+        """Let the stored rows count as a run that is older than any other."""
+        self.published = self.published or (0, "0")
+
+    def _is_new_generation(self, generation: int) -> bool:
+        return self.published is not None and self.published[0] < generation
+
+    def _would_undo_newer_run(self, run: RunSummary, own: RunEntry[Staged]) -> bool:
+        """Check whether hidden rows would overwrite those that a newer run has made visible without a publication."""
+        rank = rank_run(run.generation, run.run)
+        newer = [entry for name, entry in self.runs.items() if rank_run(entry.generation, name) > rank]
+        return own.is_staged and any(entry.shards and not entry.is_staged for entry in newer)
+
+
+def _take_staged_rows(
+    run: RunEntry[Staged], shards: Sequence[ShardEntry[Staged]], emptied: Sequence[str]
+) -> list[TableChange[Staged]]:
+    return [
+        TableChange(
+            table=table,
+            rows=[staged for shard in shards for staged in shard.staged.pop(table, ())],
+            columns=run.columns.get(table, []),
+            key=run.keys.get(table, []),
+            upserts=run.upserts,
+        )
+        for table in dict.fromkeys([*emptied, *run.columns])
+    ]

@@ -1,0 +1,71 @@
+"""Finds the records of a replay that are older than the stored rows; see `SinkContext.version_field`."""
+
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Any
+
+from collect_node.plugin import ordering
+from collect_node.plugin.copies import RowSelection
+from collect_node.plugin.data import Batch, Record
+from collect_node.plugin.errors import RecordError, RecordsRefused
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.types import Field, Schema
+from collect_node.plugin.values import convert_value, to_json_value
+
+
+async def refuse_outdated_records(
+    batch: Batch,
+    columns: Schema,
+    version_field: str,
+    read_rows: Callable[[RowSelection], AsyncGenerator[Batch, None]],
+) -> None:
+    """Raise RecordsRefused (code "outdated") for the records whose stored row has a higher value in `version_field`.
+
+    Args:
+        batch: The records to upsert.
+        columns: The columns of the table, and the key of the upsert. Names may differ in case from those of the fields.
+        version_field: The cursor field. A record passes if either value is null.
+        read_rows: Yields at least the selected rows of the table.
+
+    """
+    known = {field.name.lower(): field for field in columns.fields} | columns.index_fields()
+    names = [*columns.key, version_field]
+    fields = [field for name in names if (field := known.get(name) or known.get(name.lower()))]
+    if len(fields) < len(names) or not batch.records:
+        return
+    records = [*batch.records]
+    given = [_list_values(record, names, fields) for record in records]
+    stored: dict[bytes, Any] = {}
+    async for rows in read_rows(RowSelection(keys=[values[:-1] for values in given])):
+        for row in rows.records:
+            *key, version = _list_values(row, [field.name for field in fields], fields)
+            stored[to_json(key)] = version
+    reason = f"the table has a newer version of this record, by {version_field}"
+    errors = [
+        RecordError(record, reason, code="outdated")
+        for record, (*key, version) in zip(records, given, strict=True)
+        if _is_older(version, stored.get(to_json(key)), fields[-1])
+    ]
+    if errors:
+        raise RecordsRefused(errors)
+
+
+def _list_values(record: Record, names: Sequence[str], columns: Sequence[Field]) -> list[Any]:
+    """Return values in the JSON form of their columns. One that does not fit is None; the sink refuses it later."""
+    values = []
+    for name, column in zip(names, columns, strict=True):
+        try:
+            value = record.get(name)
+            values.append(None if value is None else to_json_value(convert_value(value, column.type)))
+        except (ValueError, TypeError):
+            values.append(None)
+    return values
+
+
+def _is_older(version: Any, stored: Any, column: Field) -> bool:
+    if version is None or stored is None:
+        return False
+    own_key = ordering.to_sort_key(version)
+    stored_key = ordering.to_sort_key(stored)
+    if own_key is None or stored_key is None or own_key[0] != stored_key[0]:
+        return column.type.kind == "text" and bool(version < stored)
+    return own_key < stored_key

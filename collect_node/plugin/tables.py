@@ -1,0 +1,121 @@
+"""The options, column rules and errors that all table sinks share."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Annotated, Literal
+
+from msgspec.structs import replace
+
+from collect_node.plugin import types
+from collect_node.plugin.errors import Permanent, Retryable
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.types import Field
+
+DELETED_AT = "_deleted_at"
+"""The column in which `soft_delete` stores when a row was deleted."""
+OnDelete = Literal["keep", "delete", "soft_delete"]
+
+TableName = Annotated[
+    str,
+    about(
+        "The table. It is created if it is missing. `{stream}` stands for the name of the stream.",
+        "orders",
+        "shop_{stream}",
+        min_length=1,
+    ),
+]
+ColumnTypes = Annotated[
+    dict[str, str],
+    about("The [types](../types.md) of new columns. By default they follow the source.", {"price": "decimal(10,2)"}),
+]
+OnDeleteOption = Annotated[
+    OnDelete | None,
+    about(
+        "With `upsert`: what happens to rows that were deleted in the source. By default the mirror of a change stream "
+        "deletes them, and other upserts keep them. `soft_delete` writes the time into the column `_deleted_at`. A "
+        "full run finds such rows at its end.",
+        "delete",
+    ),
+]
+HardDeleteOption = Annotated[
+    Literal["keep", "delete"] | None,
+    about(
+        "With `upsert`: `delete` lets a full run remove the rows that the source no longer has. The mirror of a change "
+        "stream always deletes them, and cannot `keep` them.",
+        "delete",
+    ),
+]
+"""The option `on_delete` of a sink that cannot mark rows as deleted. See `find_unsupported_deletes`."""
+
+
+def choose_on_delete(option: OnDelete | None, *, changes: bool) -> OnDelete:
+    """Return what an upsert does with deleted rows. `changes`: its source is a change stream, so it is a mirror."""
+    return option or ("delete" if changes else "keep")
+
+
+def check_table_options(table: str, words: Mapping[str, str], internal_prefix: str) -> None:
+    """Raise InvalidOption for the options `table` and `types`."""
+    if table.startswith(internal_prefix) or not table.isprintable():
+        raise InvalidOption("table", "is not a valid name", allowed=f"a name without the prefix {internal_prefix}")
+    for word in words.values():
+        try:
+            types.parse_type(word)
+        except ValueError:
+            raise InvalidOption("types", f"has no type {word!r}", allowed=types.TYPE_WORDS) from None
+
+
+def find_ignored_deletes(on_delete: OnDelete | None, usage: PluginUsage) -> Iterator[OptionProblem]:
+    """Report an `on_delete` that has no effect."""
+    if on_delete not in (None, "keep") and usage.mode != "upsert":
+        yield report_ignored("on_delete", 'unless the mode of the sink is "upsert"', "give the sink a key")
+
+
+def find_unsupported_deletes(on_delete: OnDelete | None, usage: PluginUsage) -> Iterator[OptionProblem]:
+    """Like `find_ignored_deletes`, for a sink that cannot mark rows: also report a mirror that would have to."""
+    yield from find_ignored_deletes(on_delete, usage)
+    if usage.changes and usage.mode == "upsert" and on_delete == "keep":
+        remedy = 'remove it, or store a history of the changes with mode = "append"'
+        yield OptionProblem(
+            pointer="/on_delete", message="this sink cannot keep deleted rows in a mirror", remedy=remedy
+        )
+
+
+def build_foreign_rows_error(place: str) -> Permanent:
+    """Build the error for a run that would delete the rows of others. `place`: such as "table 'orders'"."""
+    problem = f"{place} has rows from elsewhere, which this task has not written and would delete"
+    return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
+
+
+def merge_fields(first: Iterable[Field], second: Iterable[Field], fold_case: Callable[[str], str] = str) -> list[Field]:
+    """Return columns that hold the rows of two tables. A field that has had no value so far gets no column.
+
+    An integer and a float give a float, so the caller must check each value when it converts it.
+
+    Args:
+        first, second: The columns of the tables.
+        fold_case: Returns the same text for all names that mean the same column.
+
+    Raises:
+        Retryable: With the code "schema-changed", if no type holds both. The next attempt starts from `first`.
+
+    """
+    old = {fold_case(field.name): field for field in first if field.type != types.NULL}
+    new = {fold_case(field.name): field for field in second if field.type != types.NULL}
+    merged = []
+    for name, field in (old | new).items():
+        if name in old and name in new:
+            merged.append(_merge_field(old[name], field))
+        else:
+            merged.append(replace(field, nullable=field.nullable or bool(old and new)))
+    return merged
+
+
+def _merge_field(old: Field, new: Field) -> Field:
+    wider = types.widen_type(old.type, new.type)
+    kinds = {old.type.kind, new.type.kind}
+    if wider is None and kinds <= {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}:  # see widen_for_values
+        wider = types.DECIMAL if "decimal" in kinds else types.FLOAT64
+    if wider is None:
+        problem = f"the field {new.name!r} is {old.type} in one shard and {new.type} in another"
+        raise Retryable(f"{problem}; name its type in the sink's `types`", code="schema-changed")
+    native = old.native if old.native == new.native else None
+    return replace(old, type=wider, nullable=old.nullable or new.nullable, native=native)
