@@ -233,7 +233,8 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         """Check whether hidden rows would overwrite those that a newer run has made visible without a publication."""
         rank = rank_run(run.generation, run.run)
         newer = [entry for name, entry in self.runs.items() if rank_run(entry.generation, name) > rank]
-        return own.is_staged and any(entry.shards and not entry.is_staged for entry in newer)
+        overwrites = own.is_staged and (own.upserts or run.replaces)
+        return overwrites and any(entry.shards and not entry.is_staged for entry in newer)
 
 
 def _take_staged_rows(

@@ -34,11 +34,12 @@ async def refuse_outdated_records(
         return
     records = [*batch.records]
     given = [_list_values(record, names, fields) for record in records]
-    stored: dict[bytes, Any] = {}
+    stored: dict[bytes, Any] = dict.fromkeys(to_json(values[:-1]) for values in given)
     async for rows in read_rows(RowSelection(keys=[values[:-1] for values in given])):
         for row in rows.records:
             *key, version = _list_values(row, [field.name for field in fields], fields)
-            stored[to_json(key)] = version
+            if to_json(key) in stored:  # a sink may yield its whole table
+                stored[to_json(key)] = version
     reason = f"the table has a newer version of this record, by {version_field}"
     errors = [
         RecordError(record, reason, code="outdated")
