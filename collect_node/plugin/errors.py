@@ -6,12 +6,22 @@ from collect_node.plugin.data import Position, Record
 
 
 class CollectError(Exception):
-    """Base class of the errors that plugins raise on purpose. `code`: a short stable word to filter by."""
+    """Base class of the errors that plugins raise on purpose. The user sees the message, and then the remedy.
+
+    Args:
+        message: What has failed.
+        code: A short, stable word to filter errors by.
+        remedy: What the user can do about it. A caller that knows better can raise the `message` with another remedy.
+
+    """
 
     code = "error"
 
-    def __init__(self, message: str, *, code: str | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *, code: str | None = None, remedy: str = "") -> None:
+        separator = " " if str(message).endswith(".") else "; "
+        super().__init__(f"{message}{separator}{remedy}" if remedy else message)
+        self.message = message
+        self.remedy = remedy
         self.code = code or type(self).code
 
 
@@ -38,7 +48,7 @@ class Retryable(CollectError):
 
 
 class Permanent(CollectError):
-    """A failure that a person must fix; the message should say how. The shard fails and is not retried."""
+    """A failure that a person must fix; the `remedy` should say how. The shard fails and is not retried."""
 
     code = "permanent"
 

@@ -309,8 +309,8 @@ class SchemaEvolution:
             shared = "convert it at all sites with the transform `fields`, and write to a new table"
             refresh = shared if self._context.site else f"run `{self._context.refresh_command}`"
             raise Permanent(
-                f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}. "
-                f"To replace the copy with the new type, {refresh}. To collect it again "
+                f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}.",
+                remedy=f"To replace the copy with the new type, {refresh}. To collect it again "
                 f'with the old type, add the transform `fields` with types = {{ {key} = "{column.type}" }}',
                 code="schema-changed",
             )

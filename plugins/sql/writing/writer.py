@@ -10,7 +10,6 @@ import dataclasses
 import hashlib
 import operator
 import random
-import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -400,14 +399,15 @@ class ShardWriter(SinkPart):
 
     def _explain_changed_type(self, name: str, error: Permanent) -> Permanent:
         """Name the table. A history keeps its rows and its types even in a full refresh, so it needs another remedy."""
-        problem = f"table {name}: {error}"
+        remedy = error.remedy
         if self.schemas.site:  # a full refresh does not change the types of a shared table
-            remedy = "Other sites share that column; to change its type, alter the table by hand."
-            problem = re.sub(r"To replace the copy with the new type, .*?\.", remedy, problem)
+            remedy = remedy and (
+                "Other sites share that column; to change its type, alter the table by hand. To keep the old type, "
+                "convert the field with `types` in the transform `fields`"
+            )
         elif self.context.mode == "append":
             remedy = "Rename that column in the sink, so that it keeps the old values, and run the task again"
-            problem = f"{problem.partition(' To replace the copy')[0]} {remedy}"
-        return Permanent(problem, code=error.code)
+        return Permanent(f"table {name}: {error.message}", code=error.code, remedy=remedy)
 
     async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
         old = table.primary_key
