@@ -14,6 +14,7 @@ from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
+from node.execution.host.job_calls import LogRetentionJob, SlotJob
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -99,10 +100,10 @@ class SourceReleases:
     async def measure_retention(self, task: Task) -> float | None:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
-        key, notes = JobKey(task.id, uuid.uuid4().hex, "measure"), {"retention": None}
-        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, notes=notes)
+        key = JobKey(task.id, uuid.uuid4().hex, "log-retention")
+        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN)
         report = await self._host.run_in_worker(job, RELEASE_TIMEOUT)
-        return report.notes["retention"] if report.state == "done" else None
+        return LogRetentionJob.read_result(report) if report.state == "done" else None
 
     def _choose_node(self, full: TaskSpec) -> tuple[NodeId, bytes]:
         """Return a node that can run the source of a task, and a spec with only that source. Raises Refused."""
@@ -124,9 +125,8 @@ class SourceReleases:
     async def _measure_slot(self, call: MeasureSlot) -> SlotSize | None:
         if (report := await self._run_job(call, "measure")).state != "done":
             raise build_refusal(503, "no-node", report.error)
-        return msgspec.convert(size, SlotSize) if (size := report.notes["size"]) else None
+        return SlotJob.read_result(report)
 
     async def _run_job(self, call: ReleaseSource | MeasureSlot, kind: str) -> JobReport:
-        key, notes = JobKey(call.task, uuid.uuid4().hex, kind), {"owner": call.owner, "slot": call.slot}
-        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN, notes=notes)
-        return await self._host.run_in_worker(job, RELEASE_TIMEOUT)
+        job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
+        return await self._host.run_in_worker(SlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)

@@ -37,7 +37,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots
-from node.execution.jobs.inspection import InspectedSink, InspectedStream
+from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.execution.pipeline.empty_input import EMPTY_INPUT, explain_empty_result
 from node.files import CannotStart
 from node.problems import Refused
@@ -118,7 +118,7 @@ class Copier:
                 self._remove_unpublished_files()
 
     async def _copy_streams(self) -> None:
-        self._streams = await self._inspect_task(estimate=self._options.shows_progress, compare=True)
+        self._streams = await self._inspect_task(InspectJob(estimate=self._options.shows_progress, compare=True))
         self._refuse_own_tables()
         self.result.warnings += [sink.content.warning for sink in self._list_sinks() if sink.content.warning]
         self._note_new_paths()
@@ -145,16 +145,17 @@ class Copier:
 
     # ---- before the run
 
-    async def _inspect_task(self, **notes: bool) -> list[InspectedStream]:
+    async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
-            report = await self._node.inspect_task(**notes)
+            report = await self._node.inspect_task(call)
             if report.state == "done":
                 break
             if attempt == INSPECT_ATTEMPTS or not (report.retryable and report.code.startswith(("http-", "busy"))):
                 raise CopyFailed(report.error, report.code)
             await asyncio.sleep(min(report.after or attempt / 2, 60))
-        self.result.warnings += report.notes["warnings"]
-        if not (streams := msgspec.convert(report.notes["streams"], list[InspectedStream])):
+        inspection = InspectJob.read_result(report)
+        self.result.warnings += inspection.warnings
+        if not (streams := inspection.streams):
             raise CopyFailed("source: no table matches; check --table", "source-missing")
         return streams
 
@@ -315,7 +316,7 @@ class Copier:
         replaces = means_to_replace or has_mixed_generations(self._list_sinks())
         self._confirm_losses(replaces=replaces, means_to_replace=means_to_replace)
         if replaces and any(sink.content.is_foreign for sink in self._list_sinks()):
-            await self._inspect_task(take_over=True)
+            await self._inspect_task(InspectJob(take_over=True))
         if (reader := node.find_task()) is None:
             await node.submit_task()
             if not any(
@@ -476,7 +477,7 @@ class Copier:
             with contextlib.suppress(OSError, Refused, CannotStart):
                 await node.start()
                 try:
-                    await node.inspect_task(discard=True)
+                    await node.inspect_task(InspectJob(discard=True))
                 finally:
                     await node.close()
 

@@ -5,7 +5,7 @@ import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import RaiseAlert
 from node.execution.host.roots import build_roots
+from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.trial import build_trial_job
 from node.files import DataDirectory
 from node.membership.bootstrap import StartDecision
@@ -138,10 +139,10 @@ class PrivateNode(NodeApp):
     def open_task(self) -> TaskReader:
         return self._store.open_task(self._task_id)
 
-    async def inspect_task(self, **notes: Any) -> JobReport:
+    async def inspect_task(self, call: InspectJob) -> JobReport:
         """Run `node.execution.jobs.inspection` in a worker. The run then finds that worker with its plugins loaded."""
         job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, "inspect"))
-        return await self._runner.run_in_worker(replace(job, notes=notes), INSPECT_TIMEOUT)
+        return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 
     async def submit_task(self) -> None:
         """Create the task, which asks for its first run. Raises Refused."""

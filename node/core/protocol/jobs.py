@@ -16,7 +16,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from state.facts import BoundNames, Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
-UNLEASED_KINDS = ("try", "erase", "inspect", "release", "measure", "receive", "serve")
+UNLEASED_KINDS = ("try", "erase", "inspect", "release", "measure", "log-retention", "receive", "serve")
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one."""
@@ -91,8 +91,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `known`: the fields that published runs have found, for the transforms.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
-    `notes`: only for a job that plans: the source state that earlier runs have left. A job that receives records gets
-    the `earlier_specs` of its task.
+    `notes`: only for a job that plans: the source state that earlier runs have left.
+    `arguments`: only for a job that belongs to no run; see `node.execution.host.job_calls`.
     `replaced`: only for a job that plans a run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
@@ -160,6 +160,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     had_records: bool = False
     fingerprints: bool = False
     cursor: Any = None
+    arguments: Any = None
 
     @property
     def sink_run(self) -> str:
@@ -281,6 +282,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
     `published`: the job that planned has also run the only shard and published the run. The report has the position
     and the counts of that shard. A steward that ignores this leases both jobs, and they find nothing left to do.
+    `result`: only of a job that belongs to no run: its result, as JSON values.
     `blamed`: the job has failed because its task hung or crashed a worker process that served no other task.
     """
 
@@ -311,6 +313,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     schema: Any = None
     stream_plans: tuple[StreamPlan, ...] = ()
     published: bool = False
+    result: Any = None
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@
     plugins            creates and initializes the plugins that a task names
     plugin_context     what a plugin can use: rate limit, counters, named locks
     plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them
+    job_calls          the arguments and results of the jobs that belong to no run
     shared_rate        waits for the rate tokens and concurrency permits that tasks share
     roots              the folders in which plugins may read and write
     environment        hides the credentials in the environment from the libraries in a worker

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from collect_node.plugin import FollowsLog, Permanent, Source, Verifiable
 from collect_node.plugin.data import SinkContent
 from node.execution.host.change_rules import build_change_context, locate_change_sink
+from node.execution.host.job_calls import JobCall
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
@@ -52,22 +53,45 @@ class InspectedStream(msgspec.Struct, kw_only=True):
     records: int | None = None
 
 
-class TaskInspector:
-    """Runs a job of the kind "inspect". `step`: the plugin that is being asked.
+class Inspection(msgspec.Struct):
+    """`warnings`: about data that the source leaves out."""
 
-    The job's `notes` may have the flags `estimate`, to get the sizes of several streams; `compare`, to check
-    fingerprints; `take_over`, to make the task the owner of foreign destinations; and `discard`, to remove unpublished
-    records. Only the last two change anything. With `streams`, a list of `StreamPlan`, only the destinations of these
-    streams are inspected, and the source is not contacted. `copied_rows` has the rows of the last run of each.
+    streams: list[InspectedStream]
+    warnings: list[str] = []
+
+
+class InspectJob(JobCall[Inspection], kw_only=True):
+    """The kind "inspect". Only `take_over` and `discard` change anything.
+
+    Attributes:
+        estimate: Get the sizes of several streams.
+        compare: Check the fingerprints.
+        take_over: Make the task the owner of foreign destinations.
+        discard: Remove unpublished records.
+        streams: Inspect only the destinations of these streams, and do not contact the source.
+        copied_rows: For each of these streams, the rows of its last run.
+
     """
 
-    def __init__(self, plugins: JobPlugins) -> None:
-        self._plugins, self.step = plugins, f"source {plugins.source}"
+    estimate: bool = False
+    compare: bool = False
+    take_over: bool = False
+    discard: bool = False
+    streams: list[StreamPlan] = []
+    copied_rows: dict[str, int | None] = {}
 
-    async def inspect(self) -> dict[str, object]:
-        """Return the `streams`, and `warnings` about data that the source leaves out."""
-        if plans := self._plugins.job.notes.get("streams"):
-            return await self._inspect_copies(msgspec.convert(plans, list[StreamPlan]))
+
+class TaskInspector:
+    """Runs an `InspectJob`. `step`: the plugin that is being asked."""
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins = plugins
+        self._call = InspectJob.from_job(plugins.job)
+        self.step = f"source {plugins.source}"
+
+    async def inspect(self) -> Inspection:
+        if self._call.streams:
+            return await self._inspect_copies(self._call.streams)
         if self._plugins.captures_changes:
             return await self._inspect_changes()
         source, sizes = await self._plugins.create_source(), {}
@@ -75,7 +99,7 @@ class TaskInspector:
             if not str(self._plugins.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 await source.check_connection()
             streams, warnings = await self._list_streams(source), await source.list_omissions()
-            if len(streams) > 1 and self._plugins.job.notes.get("estimate"):
+            if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
         finally:
             await source.shutdown()
@@ -87,17 +111,17 @@ class TaskInspector:
             )
             for stream in streams
         ]
-        return {"streams": inspected, "warnings": warnings}
+        return Inspection(inspected, warnings)
 
-    async def _inspect_copies(self, plans: list[StreamPlan]) -> dict[str, object]:
+    async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
             sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.spec.sink))]
             inspected.append(InspectedStream(name=plan.name, sinks=sinks))
-        return {"streams": inspected, "warnings": []}
+        return Inspection(inspected)
 
-    async def _inspect_changes(self) -> dict[str, object]:
+    async def _inspect_changes(self) -> Inspection:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
         plugins, source = self._plugins, await self._plugins.create_source()
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
@@ -111,7 +135,7 @@ class TaskInspector:
             not changes.interleaves_tables,
         )
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
-            return {"streams": [InspectedStream(name="", sinks=[shared])], "warnings": preview.warnings}
+            return Inspection([InspectedStream(name="", sinks=[shared])], list(preview.warnings))
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             own = await self._inspect_sink(
@@ -120,7 +144,7 @@ class TaskInspector:
             history = own.content.history if is_folder else shared.content.history
             sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
             streams.append(InspectedStream(name=name, sinks=[sink]))
-        return {"streams": streams, "warnings": preview.warnings}
+        return Inspection(streams, list(preview.warnings))
 
     async def _list_streams(self, source: Source) -> list[JobPlugins]:
         plugins = self._plugins
@@ -140,13 +164,13 @@ class TaskInspector:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             identity = decode_identity(content.history.identity)
-            is_edited = bool(plugins.job.notes.get("compare")) and await is_copy_edited(sink, task, content, identity)
-            copied_rows = self._plugins.job.notes.get("copied_rows", {}).get(plugins.stream_name)
+            is_edited = self._call.compare and await is_copy_edited(sink, task, content, identity)
+            copied_rows = self._call.copied_rows.get(plugins.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)
-            if isinstance(sink, Verifiable) and content.is_foreign and self._plugins.job.notes.get("take_over"):
+            if isinstance(sink, Verifiable) and content.is_foreign and self._call.take_over:
                 await sink.take_over(task)
-            if isinstance(sink, Verifiable) and self._plugins.job.notes.get("discard"):
+            if isinstance(sink, Verifiable) and self._call.discard:
                 await sink.discard_unpublished(task)
         modes = plugins.get_sink_traits(index).modes
         return InspectedSink(

@@ -3,7 +3,8 @@
 Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publishes a finished run, and
 "solo" runs the only shard of a task and publishes it. "steps" runs the task's `[[steps]]`. "try" reads the first
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
-"receive" stores what a site delivers, and "serve" runs a sink for a job on another node. These belong to no run.
+"log-retention" asks how long a server keeps its log, and "inspect" describes the destinations. "receive" stores what a
+site delivers, and "serve" runs a sink for a job on another node. These belong to no run; see `job_calls`.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
 
@@ -19,7 +20,6 @@ import msgspec
 from collect_node.plugin import (
     CollectError,
     Erasable,
-    Erasure,
     FollowsLog,
     Permanent,
     RecordError,
@@ -28,6 +28,7 @@ from collect_node.plugin import (
     Source,
     Verifiable,
 )
+from collect_node.plugin.changes import SlotSize
 from node.core.protocol.jobs import (
     FixedPlan,
     Job,
@@ -38,6 +39,7 @@ from node.core.protocol.jobs import (
     hash_position,
 )
 from node.execution.host.binding import suggest_name
+from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -154,14 +156,14 @@ class JobRun:
                 return {"state": "done"}
             case "try" if self.job.key.shard in (probe.TEST, probe.LIST):
                 self._step = f"connection {probe.get_probed_table(self.plugins.spec)['connection']}"
-                return {"state": "done", "notes": msgspec.to_builtins(await probe.probe_connection(self.plugins))}
+                return _describe_result(await probe.probe_connection(self.plugins))
             case "try":
                 self._step = f"source {self.plugins.source}"
-                return {"state": "done", "notes": msgspec.to_builtins(await read_short_sample(self.plugins))}
+                return _describe_result(await read_short_sample(self.plugins))
             case "inspect":
                 inspector = TaskInspector(self.plugins)
                 try:
-                    return {"state": "done", "notes": msgspec.to_builtins(await inspector.inspect())}
+                    return _describe_result(await inspector.inspect())
                 finally:
                     self._step = inspector.step
             case "receive":
@@ -173,9 +175,9 @@ class JobRun:
             case "serve":
                 return await self._serve_sink()
             case "erase":
-                return {"state": "done", "notes": await self._erase_records()}
-            case "release" | "measure":
-                return await self._handle_slot()
+                return _describe_result(await self._erase_records(EraseJob.from_job(self.job)))
+            case "release" | "measure" | "log-retention":
+                return _describe_result(await self._handle_slot())
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
@@ -237,32 +239,27 @@ class JobRun:
             finally:
                 await source.shutdown()
 
-    async def _handle_slot(self) -> dict[str, Any]:
+    async def _handle_slot(self) -> SlotSize | float | None:
         source = await self.plugins.create_source()
         try:
             log = require_capability(source, FollowsLog)
-            if "retention" in self.job.notes:
-                return {"state": "done", "notes": {"retention": await log.measure_retention()}}
-            handle = log.release if self.job.key.kind == "release" else log.measure_slot
-            size = await handle(self.job.notes["owner"], self.job.notes["slot"])
+            if self.job.key.kind == "log-retention":
+                return await log.measure_retention()
+            call = SlotJob.from_job(self.job)
+            if self.job.key.kind == "measure":
+                return await log.measure_slot(call.owner, call.slot)
+            await log.release(call.owner, call.slot)
+            return None
         finally:
             await source.shutdown()
-        return {"state": "done", "notes": {"size": msgspec.to_builtins(size)}}
 
-    async def _erase_records(self) -> dict[str, Any]:
-        """Delete records from one sink. The job's `notes` hold its index and the erasure.
-
-        Returns the number of `records`, and as `remains` the places in which the sink's state still has a value.
-        """
-        index = self.job.notes["sink"]
-        self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-        sink = await self.plugins.create_sink(index)
+    async def _erase_records(self, call: EraseJob) -> EraseResult:
+        self._step = f"sink {self.plugins.spec.sink[call.sink]['plugin']}"
+        sink = await self.plugins.create_sink(call.sink)
         try:
-            erasure = msgspec.convert(self.job.notes["erasure"], Erasure)
             erasable = require_capability(sink, Erasable)
-            records = int(await erasable.erase_records(erasure))
-            remains = await erasable.find_remains(erasure) if erasure.values else []
-            return {"records": records, "remains": remains}
+            records = int(await erasable.erase_records(call.erasure))
+            return EraseResult(records, await erasable.find_remains(call.erasure) if call.erasure.values else [])
         finally:
             await sink.shutdown()
 
@@ -384,6 +381,11 @@ class JobRun:
                 await close()
             except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
                 self._host.log("a plugin failed to close", task=self.job.key.task, error=type(error).__name__)
+
+
+def _describe_result(result: object) -> dict[str, Any]:
+    """Return the fields of the final report of a job that belongs to no run."""
+    return {"state": "done", "result": msgspec.to_builtins(result)}
 
 
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from collect_node.plugin import (
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
 from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
@@ -97,7 +98,7 @@ class DeliveryReceiver:
         reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
         self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, plugins.job.key.run, reader)
         self._task_plugins = plugins
-        earlier_specs = [decode_spec(text.encode()) for text in plugins.job.notes.get("earlier_specs", ())]
+        earlier_specs = [decode_spec(text.encode()) for text in ReceiveJob.from_job(plugins.job).earlier_specs]
         self._rules = SiteRules(plugins.spec, plugins.registry, earlier_specs)
         self._run: _ReceivedRun | None = None
         self._pacer = Pacer(plugins.job.site)

@@ -21,6 +21,7 @@ from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
+from node.execution.host.job_calls import EraseJob
 from node.execution.host.plugin_context import TaskLocks
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
@@ -118,23 +119,23 @@ class SinkErasures:
                 tenant=tenant,
                 spec=call.spec,
                 token=NO_TOKEN,
-                notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
                 stream=stream,
                 sink_nodes=call.sink_nodes,
             )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
                 async with nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT):
-                    report = await self._run_job_until_finished(job)
+                    report = await self._run_job_until_finished(EraseJob(index, erasure).to_job(job))
             except CollectError as error:
                 problems.append(f"sink {table['plugin']}: {error}")
                 continue
             if report.state != "done":
                 problems.append(report.error)
                 continue
-            count += report.notes["records"]
-            if remains := report.notes["remains"]:
-                problems.append(describe_remains(remains))
+            result = EraseJob.read_result(report)
+            count += result.records
+            if result.remains:
+                problems.append(describe_remains(result.remains))
         return count, "; ".join(list(dict.fromkeys(problems))[:MAX_PROBLEMS]) or None
 
     async def _run_job_until_finished(self, job: Job) -> JobReport:

@@ -328,7 +328,7 @@ class ConnectionRoutes:
             self._running -= Counter([tenant])
         if report.state != "done":
             raise build_refusal(422, "connection-failed", report.error or "the test was interrupted; try again")
-        return replace(msgspec.convert(report.notes, ConnectionTest), node=host.config.node.name)
+        return replace(msgspec.convert(report.result, ConnectionTest), node=host.config.node.name)
 
 
 @contextlib.contextmanager

@@ -12,6 +12,7 @@ from node.api.request import read_body
 from node.api.route import post
 from node.api.signature import Param
 from node.core.protocol.jobs import Job, JobKey
+from node.execution.host.job_calls import ReceiveJob
 from node.problems import build_refusal
 from node.remote.deliveries import DeliveryReply
 from node.remote.session_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
@@ -75,7 +76,7 @@ class DeliveryRoutes:
         spec, key = task.spec, JobKey(task.id, "", "receive")
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
         job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, site=site)
-        job = msgspec.structs.replace(job, notes={"earlier_specs": task.list_earlier_specs()})
+        job = ReceiveJob(task.list_earlier_specs()).to_job(job)
         return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
 
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:

@@ -30,7 +30,7 @@ from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import derive_requirements
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
-from node.execution.jobs.inspection import InspectedStream
+from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.trial import build_trial_job
 from node.execution.pipeline.sink_check import is_replaced_on_accept, reports_other_writer
 from node.problems import Refused, build_refusal
@@ -103,15 +103,15 @@ class CopyInspections:
         job = msgspec.structs.replace(
             build_trial_job(call.spec),
             key=JobKey(call.task, uuid.uuid4().hex, "inspect"),
-            notes={"streams": msgspec.to_builtins(call.streams), "copied_rows": call.copied_rows},
             sink_nodes=call.sink_nodes,
         )
-        report = await self._host.run_in_worker(job, INSPECT_TIMEOUT)
+        inspect = InspectJob(streams=call.streams, copied_rows=call.copied_rows)
+        report = await self._host.run_in_worker(inspect.to_job(job), INSPECT_TIMEOUT)
         if report.state != "done":
             raise build_refusal(503, "no-node", report.error or "the check was interrupted")
         return [
             stream.name
-            for stream in msgspec.convert(report.notes["streams"], list[InspectedStream])
+            for stream in InspectJob.read_result(report).streams
             if any(sink.can_upsert and sink.content.has_records and sink.content.is_foreign for sink in stream.sinks)
         ]
 

@@ -205,7 +205,7 @@ class TaskPreviews:
             raise build_refusal(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
         if report.state != "done":
             raise build_refusal(422, "source-failed", report.error)
-        return msgspec.convert(report.notes, Sample)
+        return msgspec.convert(report.result, Sample)
 
 
 def _describe_no_node(reasons: list[str]) -> str:

@@ -1,0 +1,63 @@
+"""Declares the arguments and the results of the jobs that belong to no run, as `node.calls` declares calls.
+
+The caller builds the job with `to_job`, and reads its last report with `read_result`. The worker reads the arguments
+with `from_job`. The kind in the key of the job says which call it carries.
+"""
+
+from typing import Generic, Self, cast, get_args
+
+import msgspec
+
+from collect_node.plugin import Erasure
+from collect_node.plugin.changes import SlotSize
+from node.calls import R_co
+from node.core.protocol.jobs import Job, JobReport
+
+
+class JobCall(msgspec.Struct, Generic[R_co]):
+    """The arguments of a job whose result has the type in brackets."""
+
+    def to_job(self, job: Job) -> Job:
+        """Return the job with these arguments."""
+        return msgspec.structs.replace(job, arguments=msgspec.to_builtins(self))
+
+    @classmethod
+    def from_job(cls, job: Job) -> Self:
+        return msgspec.convert(job.arguments, cls)
+
+    @classmethod
+    def read_result(cls, report: JobReport) -> R_co:
+        """Decode the result in a report of the state "done"."""
+        (result_type,) = get_args(vars(cls)["__orig_bases__"][0])
+        return cast("R_co", msgspec.convert(report.result, result_type))
+
+
+class EraseResult(msgspec.Struct):
+    """`records`: how many were deleted. `remains`: the places in which the sink's own state still has a value."""
+
+    records: int
+    remains: list[str]
+
+
+class EraseJob(JobCall[EraseResult]):
+    """The kind "erase": delete records from the sink with this index."""
+
+    sink: int
+    erasure: Erasure
+
+
+class SlotJob(JobCall[SlotSize | None]):
+    """The kinds "release" and "measure": see `FollowsLog.release` and `FollowsLog.measure_slot`."""
+
+    owner: str
+    slot: str
+
+
+class LogRetentionJob(JobCall[float | None]):
+    """The kind "log-retention": see `FollowsLog.measure_retention`."""
+
+
+class ReceiveJob(JobCall[None]):
+    """The kind "receive". `earlier_specs`: the specs, as JSON, under which the site may have collected records."""
+
+    earlier_specs: list[str] = []
