@@ -64,6 +64,12 @@ else:  # Python 3.11 has no defaults for type variables
     OptionsT = TypeVar("OptionsT", bound=PluginOptions)
 
 
+def _defines_method(plugin: type, name: str) -> bool:
+    """Check whether the body of a new plugin class defines a method, or one of its mixins does."""
+    mixins = [base for base in plugin.__bases__ if not issubclass(base, Plugin)]
+    return name in vars(plugin) or any(name in dir(mixin) for mixin in mixins)
+
+
 class Plugin(ABC, Generic[OptionsT]):
     """What sources, sinks and transforms have in common. The node creates instances without arguments.
 
@@ -82,6 +88,7 @@ class Plugin(ABC, Generic[OptionsT]):
             option that is in neither set is treated like these.
         template_options: The options in which the plugin replaces placeholders such as `{page}`, and refuses those
             that it does not know. In other options that name a path, a URL or a table, the node refuses them all.
+        uses_paths: Whether `list_paths` may return any. Set if the class defines that method.
         context: What the node provides. Set by `initialize`.
         options: The options from the task file, with the values of secrets filled in. Set by `initialize`.
 
@@ -95,6 +102,7 @@ class Plugin(ABC, Generic[OptionsT]):
     operational_options: ClassVar[frozenset[str]] = frozenset()
     template_options: ClassVar[frozenset[str]] = frozenset()
     defining_options: ClassVar[frozenset[str]] = frozenset()
+    uses_paths: ClassVar[bool] = False
     context: PluginContext
     options: OptionsT
 
@@ -104,6 +112,7 @@ class Plugin(ABC, Generic[OptionsT]):
             for argument in get_args(base):
                 if isinstance(argument, type) and argument is not Any:
                     cls.Options = argument
+        cls.uses_paths |= _defines_method(cls, "list_paths")
 
     async def initialize(self, context: PluginContext) -> None:
         """Store `context` and `options`. To open connections, override it and call `super().initialize(context)`."""
@@ -142,6 +151,8 @@ class Source(Plugin[OptionsT]):
             "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
             they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
         captures_changes: Whether it inherits `FollowsLog`. Do not set it yourself.
+        acknowledges, warms_up, discovers, offers_streams, describes_streams: Set if the class defines `acknowledge`,
+            `warm_up`, `discover`, `has_streams` or `describe_stream`. Otherwise the node saves the work around them.
         reads_tables: It reads a database, which reports a failure as an error. So a result without rows is really
             empty, and may replace earlier rows. For other sources that needs `expect.records = 0`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
@@ -177,6 +188,11 @@ class Source(Plugin[OptionsT]):
     deterministic: ClassVar[bool] = True
     resumes_last_run: ClassVar[bool] = False
     captures_changes: ClassVar[bool] = False
+    acknowledges: ClassVar[bool] = False
+    warms_up: ClassVar[bool] = False
+    discovers: ClassVar[bool] = False
+    offers_streams: ClassVar[bool] = False
+    describes_streams: ClassVar[bool] = False
     reads_tables: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
     compares_runs: ClassVar[bool] = False
@@ -201,6 +217,12 @@ class Source(Plugin[OptionsT]):
             cls
         ):  # otherwise its shards would be ignored
             cls.sharded = True
+        if "acknowledges" not in vars(cls):
+            cls.acknowledges |= _defines_method(cls, "acknowledge")
+        cls.warms_up |= _defines_method(cls, "warm_up")
+        cls.discovers |= _defines_method(cls, "discover")
+        cls.offers_streams |= _defines_method(cls, "has_streams")
+        cls.describes_streams |= _defines_method(cls, "describe_stream")
         if issubclass(cls, FollowsLog):
             cls.captures_changes = True
         if not cls.replayable:

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Source, Type
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record, Schema, Type
 from collect_node.plugin.changes import CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE
 from collect_node.plugin.context import SITE
 from collect_node.plugin.types import NESTED_KINDS, parse_type
@@ -98,7 +98,7 @@ class SiteRules:
     def check_run(self, run: SiteRun) -> None:
         spec, table = self._spec, self._spec.sink[0]
         if run.stream:
-            if self._source.has_streams is Source.has_streams or self._label not in ("", run.stream):
+            if not self._source.offers_streams or self._label not in ("", run.stream):
                 raise _build_refusal(f"the stream {run.stream!r}")
             self._check_stream(run.stream)
         if run.label not in ("", f"{run.stream}_{streams.hash_stream_name(run.stream)}"):

@@ -194,7 +194,7 @@ class SpecChecker:
     def _build_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
         source_class = self._plugins.registry.get_source(checked.spec.source["plugin"])
         has_references = (
-            source_class.list_paths is not Source.list_paths
+            source_class.uses_paths
             or b'"secret"' in checked.data
             or b'"program"' in checked.data
             or checked.spec.steps

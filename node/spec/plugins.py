@@ -349,8 +349,6 @@ class PluginChecker:
 
         `where`: folder of the root, and the path within it.
         """
-        if plugin.check_file is Source.check_file:
-            return
         for file in list_first_files(*where):
             try:
                 plugin.check_file(options, file)

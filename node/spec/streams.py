@@ -112,7 +112,7 @@ def describe_missing_field(field: str) -> str:
 
 def knows_keys(source: type[Source]) -> bool:
     """Check whether a source can tell the primary keys of its streams."""
-    return source.captures_changes or source.describe_stream is not Source.describe_stream
+    return source.captures_changes or source.describes_streams
 
 
 def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
@@ -320,7 +320,7 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
     """Check whether the options of a valid source select several streams."""
     if source.captures_changes:
         return not get_stream_label(spec.source, source)
-    if source.has_streams is Source.has_streams:
+    if not source.offers_streams:
         return False
     if "connection" in spec.source and "connection_url" not in spec.source:  # only the sites can bind it
         for info in list_sample_connections(spec.source["connection"]):

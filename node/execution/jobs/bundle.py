@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Source, Verifiable
+from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
 from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins, PluginHost
@@ -38,7 +38,7 @@ _EMPTY_BATCH = Batch("", [], None, None)
 
 def can_skip_pipeline(plugins: JobPlugins, host: PluginHost) -> bool:
     """Check whether a job of this shape can run without a pipeline."""
-    acknowledges = host.registry.get_source(plugins.source).acknowledge is not Source.acknowledge
+    acknowledges = host.registry.get_source(plugins.source).acknowledges
     return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
 
 

@@ -25,7 +25,6 @@ from collect_node.plugin import (
     RecordError,
     Retryable,
     Sink,
-    Source,
     Verifiable,
 )
 from collect_node.plugin.changes import SlotSize
@@ -230,7 +229,7 @@ class JobRun:
         with contextlib.suppress(CollectError, TimeoutError):
             for index in range(len(self.plugins.spec.sink)):
                 self.plugins.read_sink_options(index)
-            if self.plugins.prepare_source()[0].warm_up is Source.warm_up:
+            if not self.plugins.prepare_source()[0].warms_up:
                 return
             source = await self.plugins.create_source()
             try:

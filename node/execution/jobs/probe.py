@@ -117,7 +117,7 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
             if plugin != "rabbitmq" or context.options.queue not in str(error):
                 raise
             return ConnectionTest()  # the server has let us look for the queue
-        if type(source).discover is Source.discover:  # the default has not connected
+        if not source.discovers:  # the default has not connected
             await source.check_connection()
         if in_detail and plugin == "sql":
             await _add_sql_details(listing, cast("SqlSource", source))

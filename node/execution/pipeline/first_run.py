@@ -45,7 +45,7 @@ def may_commit_first_run(plugins: JobPlugins) -> bool:
     if job.sink_nodes:
         return False
     sink, source = plugins.registry.get_sink(str(spec.sink[0]["plugin"])), plugins.registry.get_source(plugins.source)
-    rereadable = source.replayable and source.acknowledge is Source.acknowledge
+    rereadable = source.replayable and not source.acknowledges
     return rereadable and issubclass(sink, CommitsFirstRun) and spec.sink[0].get("mode") in sink.first_run_modes
 
 

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 
-from collect_node.plugin import Effect, Plugin
+from collect_node.plugin import Effect
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.machine import Core
 from node.core.scheduling.sides import PluginUse
@@ -82,7 +82,7 @@ def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
 
 def _list_paths(registry: Registry, role: str, table: PluginTable) -> Sequence[str]:
     plugin = registry.find_plugin(role, str(table["plugin"]))
-    if plugin is None or plugin.list_paths is Plugin.list_paths:
+    if plugin is None or not plugin.uses_paths:
         return ()
     options = {name: value for name, value in table.items() if name not in RESERVED_KEYS[role]}
     return plugin.list_paths(decode_options(plugin.Options, options))

@@ -26,6 +26,7 @@ TOKEN = (7, "node", 1)
 
 class LoggingSource(CountSource):
     acknowledge = plugin.Source.acknowledge
+    acknowledges = False
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         self.context.log("reading", of=context.request.task)

@@ -30,6 +30,7 @@ TIMEOUT = 120.0
 
 class UnacknowledgedSource(CountSource):
     acknowledge = plugin.Source.acknowledge
+    acknowledges = False
 
 
 class BlockingFileSink(FileSink):
