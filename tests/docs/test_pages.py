@@ -186,6 +186,7 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
             if "sink" in step:
                 task["sinks"] = {step["sink"]: task.pop("sink")}
         if key == "diff":
+            task["sink"] = {"plugin": "sql", "path": "shop.db", "table": "orders"}  # it can be read back and repaired
             value = {"schedule": "every 1d"} | value
         if (mode := value if key == "mode" else key) in MODES:
             task |= {"mode": mode, mode: MODES[mode]}
