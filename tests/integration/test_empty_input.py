@@ -291,6 +291,16 @@ async def test_an_empty_database_table_is_copied_without_a_warning(job: Job, tab
     assert (run.state, [*run.warnings], table.read_ids()) == ("succeeded", [], [])
 
 
+@pytest.mark.parametrize("mode", [{}, UPSERT], ids=["replace", "upsert"])
+@pytest.mark.parametrize("kind", ["sqlite", "sqlalchemy", "delta", "iceberg"])
+async def test_an_empty_database_table_gets_a_table_in_the_sink(job: Job, kind: str, mode: dict[str, Any]) -> None:
+    target = build_target(kind, job.root)
+    path = job.root / job.write("db", b"")
+    run_sqlite(path, "CREATE TABLE t (id integer PRIMARY KEY)")
+    run = await job.submit({"plugin": "sql", "path": path.name, "table": "t"}, target.sink | mode)
+    assert (run.state, target.read_ids()) == ("succeeded", [])
+
+
 async def test_a_table_whose_rows_are_all_rejected_stays_while_the_others_go_on(job: Job, table: Target) -> None:
     path = job.root / job.write("db", b"")
     for name in ("orders", "items"):

@@ -133,6 +133,20 @@ async def test_sinks_continue_after_runs_without_records(mesh: SiteMesh, redis: 
             client.delete("none", *(state for state in states if client.ttl(state) != -1))
 
 
+async def test_an_empty_table_of_a_site_gets_a_table_in_the_sink(mesh: SiteMesh) -> None:
+    site = mesh.sites[0]
+    file = mesh.main.root / "unused.db"
+    sink = {"plugin": "sqlite", "path": file.name, "table": "t"}
+    source = create_table([site], "unused")
+    await mesh.client.submit({"name": "unused", "sites": {"city": site.name}, "source": source, "sink": sink})
+
+    async def has_table() -> bool:
+        return bool(run_sql(file, "SELECT name FROM sqlite_master WHERE name = 't'"))
+
+    await wait_until(has_table, "the table of an empty stream", TIMEOUT, 0.2)
+    assert read_sqlite(file) == []
+
+
 async def test_a_range_without_gaps_is_published(mesh: SiteMesh) -> None:
     site, file = mesh.sites[0], mesh.main.root / "range.db"
     source, rows = create_table([site], "ranges"), insert_rows(site, "ranges")
