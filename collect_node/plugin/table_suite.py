@@ -18,7 +18,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin.base import Sink
+from collect_node.plugin import Erasable, RoutesChanges, Sink
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
@@ -86,9 +86,9 @@ class SinkDriver:
 
     @contextlib.asynccontextmanager
     async def connect(self, *, changes: bool = False) -> AsyncIterator[Any]:
-        plugin: Any = self.target.sink
+        plugin = self.target.sink
         sink = None
-        if changes and "create_change_sink" in dir(plugin):
+        if changes and issubclass(plugin, RoutesChanges):
             sink = await plugin.create_change_sink(self._create_sink, is_shared=True)
         sink = sink or await self._create_sink()
         try:
@@ -297,8 +297,7 @@ async def _check_held_deletes(driver: SinkDriver) -> None:
 
 
 async def _check_erasure(driver: SinkDriver) -> None:
-    plugin: Any = driver.target.sink
-    if all("erase_records" not in vars(base) for base in plugin.__mro__ if base is not Sink):
+    if not issubclass(driver.target.sink, Erasable):
         return  # the node refuses erasure and retention
     await driver.load(_build_rows({1: 7, 2: 8}))
     async with driver.connect() as sink:
