@@ -190,7 +190,7 @@ async def test_dead_letters_are_edited_and_replayed_into_the_sink(tmp_path: Path
             (letter,) = (await client.list_dead_letters(task.id)).items
             edited = dict(msgspec.to_builtins(letter))
             edited["record"] = {"id": "2", "value": "two"}
-            await client.control_task(task.id, "retry", {"letters": [edited]})
+            await client.control_task(task.id, "retry", {"letters": [edited]}, yes=True)
 
             async def has_no_letters() -> bool:
                 return not (await client.list_dead_letters(task.id)).items

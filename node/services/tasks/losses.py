@@ -42,8 +42,8 @@ from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from plugins.registry import Registry
 from state import merge
-from state.commands import Command, CommandSites, Delete, ReplaceSpec, StartRun
-from state.facts import StreamPlan
+from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
+from state.facts import StreamPlan, split_shard_key
 
 INSPECT_TIMEOUT = 12.0
 """Seconds. The answer must come before a client gives up."""
@@ -130,6 +130,10 @@ class TaskLosses:
         """List what the commands would destroy. `sites`: those that run the task now."""
         if any(isinstance(command, Delete) for command in commands):
             return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
+        if replays := [command for command in commands if isinstance(command, ReplayLetters)]:
+            return self._list_replay_losses({letter["id"] for replay in replays for letter in replay.letters})
+        if any(isinstance(command, CommandSites) and command.action == "replay" for command in commands):
+            return self._list_overwrites(self._list_site_streams(["*"]), None)
         after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
         return [*self._list_copy_losses(commands, after), *list_backlog_losses(leaving, {str(self._reader.id)})]
@@ -169,6 +173,46 @@ class TaskLosses:
             tables={stream.name: self._name_tables([stream], after) for stream in plain},
             has_same_sink=identities[0] == identities[1],
         )
+
+    def _list_replay_losses(self, ids: set[str]) -> list[Loss]:
+        """An upsert can refuse an outdated record only by its cursor. Without one, the order of a replay is unknown.
+
+        It is known if the source has each key once, and no later run has written anything.
+        """
+        letters = [(run, letter) for run, letter in merge.list_dead_letters(self._reader.facts) if letter.id in ids]
+        started = self._map_writing_runs()
+        last_ms = max(started.values(), default=0)
+        names = {
+            split_shard_key(letter.shard)[0]
+            for run, letter in letters
+            if not self._source.reads_tables or started.get(run, 0) < last_ms
+        }
+        replayed = [stream for stream in self._list_streams() if stream.name in names]
+        return self._list_overwrites(replayed, len(letters)) if started or self._reader.facts.summaries else []
+
+    def _list_overwrites(self, replayed: Sequence[StreamDetail], count: int | None) -> list[Loss]:
+        unordered = [stream for stream in replayed if self._lacks_order(stream)]
+        if not unordered:
+            return []
+        effect = f"{self._name} upserts without a cursor field, so its dead letters could overwrite newer rows"
+        return [Loss(effect=effect, tables=self._name_tables(unordered, self._spec), rows=count)]
+
+    def _map_writing_runs(self) -> dict[str, int]:
+        """Map each run that has written records to the milliseconds at which it began. Replays are left out."""
+        replays = self._reader.live_task.replay_runs
+        runs = {name: merge.pick_run_fact(run.facts) for name, run in self._reader.facts.runs.items()}
+        return {
+            name: fact.started_ms
+            for name, fact in runs.items()
+            if fact and name not in replays and (fact.totals.written or not fact.finished_ms)
+        }
+
+    def _lacks_order(self, stream: StreamDetail) -> bool:
+        field = streams.choose_cursor_field(self._spec, streams.merge_stream_rules(self._spec, stream.name))
+        if field and stream.mode == "incremental":
+            return False
+        sinks = self._list_replaceable_sinks(self._spec)
+        return any(self._get_write_mode(stream, index) == "upsert" for index in sinks)
 
     def _find_new_spec(self, commands: Sequence[Command]) -> TaskSpec:
         specs = [decode_spec(command.spec) for command in commands if isinstance(command, ReplaceSpec)]
