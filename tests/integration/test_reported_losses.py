@@ -15,7 +15,7 @@ from yarl import URL
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.http_server import serve_api
 
 MASK = [{"plugin": "fields", "mask": {"name": "redact"}}]
@@ -200,3 +200,17 @@ async def test_the_last_file_wins_and_a_replay_asks(client: AsyncClient, node: R
     with pytest.raises(ProblemError, match="could overwrite newer rows"):
         await client.control_task(task.id, "retry", {"dead_letters": True})
     await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)
+
+
+@pytest.mark.parametrize("name", ["versions.db", "versions.duckdb"])
+async def test_a_late_file_does_not_replace_newer_versions(client: AsyncClient, node: RunningNode, name: str) -> None:
+    (folder := node.root / f"in-{name}").mkdir()
+    (folder / "1.csv").write_text("id,version\n1,5\n1,4\n2,2\n")
+    sink = {"plugin": "sql", "path": name, "table": "t", "mode": "upsert", "key": ["id"]}
+    source = {"plugin": "csv", "path": f"{folder.name}/*.csv", "min_age": 0}
+    task = await run_task(client, source=source, sink=sink, mode="incremental", incremental={"field": "version"})
+    (folder / "2.csv").write_text("id,version\n1,3\n2,3\n3,1\n")
+    assert (await run_again(client, task)).warnings == []
+    query = "SELECT id, version FROM t ORDER BY id"
+    rows = query_sqlite(node, name, query) if name.endswith(".db") else query_file(node.root / name, query)
+    assert rows == [(1, 5), (2, 3), (3, 1)]

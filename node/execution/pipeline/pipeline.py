@@ -285,6 +285,7 @@ class Pipeline:
         if self._transforms.needed:
             await self._plugins.raise_held_alerts()
         written = await self._sinks.write(transformed, self.progress.letters)
+        skipped += self._sinks.pop_older_count()
         self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)
         self._dirty = self._dirty or not is_same_position(batch.end, self._read_to)
         self._read_to, self._at_first_batch = batch.end, False

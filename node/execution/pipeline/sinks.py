@@ -24,6 +24,7 @@ from node.execution.host.dead_letters import DeadLetters, RejectionTracker, buil
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
+from node.execution.pipeline.versions import VersionFilter, create_version_filter
 from plugins.capabilities import AcceptsStructs, CommitsAndPublishes, require_capability
 
 
@@ -46,10 +47,13 @@ class ShardSink:
     finished: bool = False
     after_reject: Callable[[], Awaitable[None]] | None = None
     _has_announcement: bool = False
+    versions: VersionFilter | None = None
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
+        if self.versions is not None:
+            batch = await self.versions.drop_older_records(batch)
         taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
         if batch.schema.fields and not (batch.records or batch.change):
             self._has_announcement = True
@@ -140,7 +144,9 @@ class ShardSinks:
             secrets=self._plugins.secret_values,
             list_hidden=self._plugins.list_hidden_fields,
         )
-        self._sinks.append(ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects))
+        ordinal = 1 + len(spec.transform) + index
+        versions = create_version_filter(self._plugins, index)
+        self._sinks.append(ShardSink(plugin, self.step, ordinal, earlier_rejects, versions=versions))
 
     async def _open_sink(self, index: int) -> None:
         sink = self._sinks[index]
@@ -198,6 +204,15 @@ class ShardSinks:
             sink.earlier_rejects = None
         return not all(sink.finished for sink in self._sinks)
 
+    def pop_older_count(self) -> int:
+        """Return how many older versions of rows the last sink has left out since the last call."""
+        versions = self._sinks[-1].versions
+        if versions is None:
+            return 0
+        count = versions.dropped
+        versions.dropped = 0
+        return count
+
     @property
     def last_sink_active(self) -> bool:
         return self._sinks[-1].active
@@ -210,6 +225,8 @@ class ShardSinks:
     @property
     def accepts_structs(self) -> bool:
         """All sinks take structs in place of dicts."""
+        if any(sink.versions for sink in self._sinks):
+            return False
         return all(isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs for sink in self._sinks)
 
     @property

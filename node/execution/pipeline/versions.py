@@ -1,0 +1,126 @@
+"""Keeps an upsert from replacing a row by an older version of it, as the cursor field orders them.
+
+A source of files delivers every line of a new file, whatever its cursor. So a late file, or a file that is not sorted,
+may bring an older version of a key after a newer one. The sink keeps the last record, so older ones are left out.
+
+Only numbers and times are compared. Records with equal or other values keep the order of their lines. A refresh and a
+reload have no cursor yet, so they never compare their records with stored rows.
+"""
+
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Comparable, Record, ordering
+from collect_node.plugin.copies import CopyContext, RowSelection
+from collect_node.plugin.values import to_json_value
+from node.execution.host.plugins import JobPlugins
+
+MAX_REMEMBERED_KEYS = 2_000_000
+"""Keys whose versions one shard remembers. They take about 400 MB."""
+Identity = tuple[str, ...]
+
+
+class VersionFilter:
+    """Follows the versions of the keys that one shard writes into one sink. `dropped`: counts the older records."""
+
+    def __init__(self, plugins: JobPlugins, index: int, field: str) -> None:
+        self._plugins = plugins
+        self._index = index
+        self._field = field
+        self._key = plugins.spec.sink[index]["key"]
+        self._stored_limit = _parse_version(plugins.job.cursor)
+        """No row of an earlier run has a higher version."""
+        self._newest: dict[Identity, ordering.SortKey] = {}
+        self._highest: ordering.SortKey | None = None
+        self.dropped = 0
+
+    async def drop_older_records(self, batch: Batch) -> Batch:
+        keys, versions = self._list_versions(batch.records)
+        late = [key for key, version in zip(keys, versions, strict=True) if _is_older(version, self._stored_limit)]
+        stored = await self._read_stored_versions(batch.stream, late) if late else {}
+        kept = []
+        for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
+            identity = _identify_key(key)
+            if not (_is_older(version, self._newest.get(identity)) or _is_older(version, stored.get(identity))):
+                kept.append(index)
+                self._remember_version(identity, version)
+        if len(kept) == len(keys):
+            return batch
+        self.dropped += len(keys) - len(kept)
+        if isinstance(batch.records, Columns) and kept:
+            return replace(batch, records=Columns(batch.records.table.take(kept)))
+        return replace(batch, records=[batch.records[index] for index in kept])
+
+    def _remember_version(self, identity: Identity, version: ordering.SortKey | None) -> None:
+        if version is None:
+            self._newest.pop(identity, None)
+        elif len(self._newest) < MAX_REMEMBERED_KEYS or identity in self._newest:
+            self._newest[identity] = version
+        elif self._highest is not None and _is_older(version, self._highest):
+            self._warn_of_unknown_order(f"the run has more than {MAX_REMEMBERED_KEYS:,} keys")
+        if version is not None and not _is_older(version, self._highest):
+            self._highest = version
+
+    def _warn_of_unknown_order(self, reason: str) -> None:
+        self._plugins.warn(
+            f"records did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
+            "have replaced a newer one; deliver the files and their lines in that order"
+        )
+
+    def _list_versions(self, records: Sequence[Record]) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:
+        keys = [*zip(*(_list_values(records, name) for name in self._key), strict=True)]
+        return keys, [*map(_parse_version, _list_values(records, self._field))]
+
+    async def _read_stored_versions(
+        self, stream: str, keys: Sequence[Sequence[Any]]
+    ) -> dict[Identity, ordering.SortKey | None]:
+        wanted = {_identify_key(key): to_json_value(key) for key in keys if None not in key}
+        copy = CopyContext(task=self._plugins.job.key.task, stream=stream, key=self._key, mode="upsert")
+        stored = {}
+        sink = await self._plugins.create_sink(self._index)
+        try:
+            if not isinstance(sink, Comparable):
+                self._warn_of_unknown_order("the sink cannot be read")
+                return {}
+            await sink.describe_copy(copy)
+            async with contextlib.aclosing(sink.read_copy(copy, RowSelection(keys=[*wanted.values()]))) as batches:
+                async for batch in batches:
+                    for key, version in zip(*self._list_versions(batch.records), strict=True):
+                        if (identity := _identify_key(key)) in wanted:
+                            stored[identity] = version
+        finally:
+            await sink.shutdown()
+        return stored
+
+
+def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | None:
+    """Return None unless the sink upserts by key, and the source may deliver records below the task's cursor."""
+    section = plugins.spec.incremental
+    table = plugins.spec.sink[index]
+    if section is None or plugins.job.letters or table.get("mode") != "upsert" or not table.get("key"):
+        return None
+    is_unordered = plugins.registry.get_source(plugins.source).tracks_changes
+    return VersionFilter(plugins, index, section.field) if is_unordered else None
+
+
+def _list_values(records: Sequence[Record], name: str) -> list[Any]:
+    if isinstance(records, Columns) and name in records.table.column_names:
+        return records.list_values(name)
+    return ordering.get_column(records, name)
+
+
+def _identify_key(key: Sequence[Any]) -> Identity:
+    """Spell a key as text, because a file may have "7" for the stored 7."""
+    return tuple(map(str, key))
+
+
+def _parse_version(value: Any) -> ordering.SortKey | None:
+    version = ordering.to_sort_key(value)
+    return None if version is None or version[0] == ordering.STRING else version
+
+
+def _is_older(version: ordering.SortKey | None, other: ordering.SortKey | None) -> bool:
+    return version is not None and other is not None and version[0] == other[0] and version < other
