@@ -13,6 +13,7 @@
     sink         writes documents and the shard's position
     upserts      writes documents by key, and keeps the fields that the task has never written
     runs         shuts out late runs, and finds the documents that a full run has not seen
+    validation   fits records to the validator of the user's collection
     mirror       writes the changes of several tables, as a mirror or a history
     staging      holds the records of a run until it is published
     verify       reports which runs and records the database still has

@@ -60,7 +60,7 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
-from plugins.mongodb import runs, sites, verify
+from plugins.mongodb import runs, sites, validation, verify
 from plugins.mongodb.connection import (
     Collection,
     MongoConnection,
@@ -72,7 +72,7 @@ from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.mirror import STREAM_PLACEHOLDER, ChangeCollections, build_mark
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
-from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert
+from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
 from plugins.option_kinds import LOGIN
 from plugins.tables.buffer import BufferedBatch, WriteBuffer
 
@@ -128,6 +128,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         self._buffer = WriteBuffer()
         self._staging: StagingCollection | None = None
         self._changes: ChangeCollections | None = None
+        self._validator: Mapping[str, Any] = {}
+        self._types = self.options.types
 
     @property
     def needs_commit(self) -> bool:
@@ -139,6 +141,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
             await verify.refuse_case_twin(self._target)
+            if not context.changes:
+                self._validator = await validation.read_validator(self._target)
+                self._types = validation.list_declared_types(self._validator) | self.options.types
             if site and not context.changes:
                 await sites.open_collection(self._target, context.task)
             if context.changes:
@@ -170,8 +175,10 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
                 with translate_mongo_errors(self.options):
                     await self._changes.add_batch(batch, documents)
             return
+        await self._refuse_invalid(batch, documents)
         if self._staging is not None:
             with translate_mongo_errors(self.options):
+                await self._refuse_taken_ids(batch, documents)
                 await self._staging.write(documents)
             return
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
@@ -189,8 +196,30 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             reason = f"the collection has a newer version of this record, by {field}"
             raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in outdated])
 
+    async def _refuse_invalid(self, batch: Batch, documents: Sequence[bytes]) -> None:
+        if not (self._validator and documents):
+            return
+        with translate_mongo_errors(self.options):
+            invalid = await validation.find_invalid(self._target, self._validator, documents)
+        if invalid:
+            reason = f"the validator of {self._target.name!r} refuses it; correct the record, or change the validator"
+            raise RecordsRefused([RecordError(batch.records[index], reason, code="refused") for index in invalid])
+
+    async def _refuse_taken_ids(self, batch: Batch, documents: Sequence[bytes]) -> None:
+        """Publishing replaces a document with the same `_id`, which must not happen to a document from elsewhere."""
+        context = self._context
+        if context.replaces or self.context.site:
+            return
+        ids = {
+            index: build_upsert(documents[index], ["_id"]) for index, row in enumerate(batch.records) if "_id" in row
+        }
+        if ids and await verify.has_joined_collection(self._target, context.task):
+            reason = 'the collection has a document with this _id; to replace it, give the sink key = ["_id"]'
+            if taken := await find_existing(self._target, ids):
+                raise RecordsRefused([RecordError(batch.records[index], reason, code="key") for index in taken])
+
     async def check_batch(self, batch: Batch) -> None:
-        self._encode_batch(batch)
+        await self._refuse_invalid(batch, self._encode_batch(batch))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps, self._max_cursor = self._buffer.take_batches(), to.max_cursor
@@ -380,7 +409,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
 
     def _encode_batch(self, batch: Batch) -> list[bytes]:
         """Encode the records as BSON. Raises RecordError if MongoDB cannot hold one."""
-        encoder = DocumentEncoder(batch.schema, batch.records, self.options.types)
+        encoder = DocumentEncoder(batch.schema, batch.records, self._types)
         key = self._context.key if self._changes is None else batch.schema.key
         documents = [self._encode_record(record, encoder, key) for record in batch.records]
         for (field, reason), count in encoder.changed.items():

@@ -131,6 +131,16 @@ class UpsertTarget:
         return outdated
 
 
+async def find_existing(collection: Collection, upserts: Mapping[int, Upsert]) -> list[int]:
+    """Return the numbers of the documents whose `_id`, which is their key, the collection has."""
+    documents: Any = collection.with_options(codec_options=JSON_OPTIONS)
+    stored = set()
+    for query in _match_upserts([*upserts.values()]):
+        stored |= {_freeze_key(document, ["_id"]) async for document in documents.find(query, {"_id": 1})}
+    keys = {number: bson.decode(bson.encode(upsert.key), JSON_OPTIONS) for number, upsert in upserts.items()}
+    return [number for number, key in keys.items() if _freeze_key(key, ["_id"]) in stored]
+
+
 def build_operation(upsert: Upsert, kept: Names[str] = (), *, is_collated: bool = False) -> Any:
     """Build the operation that replaces a document, except for the fields `kept`. `$set` would sort the fields."""
     from pymongo import ReplaceOne, UpdateOne

@@ -42,6 +42,16 @@ async def has_other_writer(target: Collection, task: str) -> bool:
     return await target.database[TASKS].find_one({"collection": target.name, "task": {"$ne": task}}) is not None
 
 
+async def has_joined_collection(target: Collection, task: str) -> bool:
+    """Tell whether the collection had documents before the task's first run, and has not been emptied since."""
+    stored = (await _read_state(target, task)).get("joined")
+    has_documents = await target.find_one({}, {"_id": 1}) is not None
+    is_joined = has_documents and (not (await read_history(target, task)).run if stored is None else stored)
+    if is_joined != stored:
+        await _update_state(target, task, {"$set": {"joined": is_joined}})
+    return bool(is_joined)
+
+
 async def refuse_case_twin(target: Collection) -> None:
     """Raise Permanent if the collection is missing, and the user has one whose name differs only in case."""
     pattern = {"$regex": f"^{re.escape(target.name)}$", "$options": "i"}
@@ -61,6 +71,7 @@ async def take_over_collection(target: Collection, task: str) -> None:
         await target.database[name].delete_many({"collection": target.name, "task": {"$ne": task}})
     run = {**match_run(target, task, "0"), "generation": 0, "state": "complete"}
     await target.database[RUNS].replace_one({"_id": f"{task} 0 {target.name}"}, run, upsert=True)
+    await _update_state(target, task, {"$set": {"joined": False}})
 
 
 async def write_identity(target: Collection, task: str, identity: str) -> None:

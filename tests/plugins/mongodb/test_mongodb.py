@@ -307,6 +307,32 @@ async def test_a_collation_does_not_merge_keys(collection: SinkCollection) -> No
     assert collection.read_stored() == [{"id": "a.", "v": 2}]
 
 
+@pytest.mark.parametrize("run", [UPSERT, {}])
+async def test_records_are_fitted_to_a_validator(collection: SinkCollection, run: dict[str, Any]) -> None:
+    rules = {"required": ["_id", "n"], "properties": {"n": {"bsonType": "int", "minimum": 0}}}
+    collection.rows.database.create_collection(collection.rows.name, validator={"$jsonSchema": rules})
+    records: list[dict[str, Any]] = [{"id": 0, "n": "5"}, {"id": 1, "n": -1}, {"id": 2, "_id": 2}]
+    with pytest.raises(RecordsRefused) as caught:
+        await collection.commit_rows(R1, records, **run)
+    assert [error.record for error in caught.value.errors] == records[1:]
+    with pytest.raises(RecordError, match="it would be rounded"):
+        await collection.commit_rows(R1, [{"id": 3, "n": 1.5}], **run)
+    await collection.commit_rows(R1, records[:1], **run)
+    await collection.publish(R1)
+    assert collection.read_stored() == [{"id": 0, "n": 5}]
+
+
+async def test_an_append_does_not_replace_a_document_of_the_user(collection: SinkCollection) -> None:
+    collection.rows.insert_one({"_id": 1, "id": "mine"})
+    for number, run in ((2, R1), (3, R2)):
+        with pytest.raises(RecordsRefused, match="has a document with this _id") as caught:
+            await collection.commit_rows(run, [{"id": 0}, {"_id": number}, {"_id": 1}])
+        assert [error.record for error in caught.value.errors] == [{"_id": 1}]
+        await collection.commit_rows(run, [{"_id": number, "id": number}])
+        await collection.publish(run)
+    assert collection.read_stored() == [{"id": 2}, {"id": 3}, {"id": "mine"}]
+
+
 async def test_no_case_twin_is_created(collection: SinkCollection) -> None:
     collection.rows.database.create_collection(collection.rows.name.upper())
     with pytest.raises(Permanent, match="differs only in case"):

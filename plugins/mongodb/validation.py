@@ -1,0 +1,79 @@
+"""Fits records to the validator of the user's collection, so that a misfit becomes a dead letter."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import bson
+from bson.raw_bson import RawBSONDocument
+
+from plugins.mongodb.connection import Collection
+from plugins.mongodb.staging import POSITIONS
+from plugins.mongodb.types import OBJECT_ID
+from plugins.mongodb.values import RAW_OPTIONS
+
+QUERY_BYTES = 4 << 20
+"""Bytes of the documents that one request checks. A request must fit into a document."""
+_TYPE_NAMES = {
+    "bool": "boolean",
+    "int": "int32",
+    "long": "int64",
+    "double": "float64",
+    "decimal": "decimal",
+    "string": "text",
+    "date": "date",
+    "objectId": OBJECT_ID,
+}
+
+
+async def read_validator(target: Collection) -> Mapping[str, Any]:
+    """Return the query that each new document must match; empty if the collection takes any."""
+    options = await target.options()
+    is_enforced = options.get("validationLevel") != "off" and options.get("validationAction") != "warn"
+    return options.get("validator", {}) if is_enforced else {}
+
+
+def list_declared_types(validator: Mapping[str, Any]) -> dict[str, str]:
+    """Return the top-level fields for which a JSON schema allows a single type, spelled as in the option `types`."""
+    declared = {}
+    for field, rules in validator.get("$jsonSchema", {}).get("properties", {}).items():
+        allowed = rules.get("bsonType", [])
+        match [name for name in ([allowed] if isinstance(allowed, str) else allowed) if name != "null"]:
+            case [name] if name in _TYPE_NAMES:
+                declared[field] = _TYPE_NAMES[name]
+    return declared
+
+
+async def find_invalid(target: Collection, validator: Mapping[str, Any], documents: Sequence[bytes]) -> list[int]:
+    """Let the server match the documents against a validator, and return the indexes of those that fail.
+
+    MongoDB 4.4 lacks `$documents`, so they take the place of a document of `POSITIONS`, which must have one.
+    """
+    chunks: list[list[RawBSONDocument]] = [[]]
+    size = 0
+    for data in documents:
+        if size and size + len(data) > QUERY_BYTES:
+            chunks.append([])
+            size = 0
+        chunks[-1].append(_add_id(data))
+        size += len(data)
+    positions: Any = target.database[POSITIONS].with_options(codec_options=RAW_OPTIONS)
+    invalid = set[bytes]()
+    for chunk in chunks:
+        steps = [
+            {"$limit": 1},
+            {"$project": {"document": {"$literal": chunk}}},
+            {"$unwind": "$document"},
+            {"$replaceWith": "$document"},
+            {"$match": {"$nor": [validator]}},
+        ]
+        invalid |= {bytes(document.raw) async for document in await positions.aggregate(steps)}
+    sent = (document for chunk in chunks for document in chunk)
+    return [index for index, document in enumerate(sent) if document.raw in invalid]
+
+
+def _add_id(data: bytes) -> RawBSONDocument:
+    """Give a document the `_id` that the server would add, because a validator may require it."""
+    document = RawBSONDocument(data, RAW_OPTIONS)
+    if "_id" in document:
+        return document
+    return RawBSONDocument(bson.encode({"_id": bson.ObjectId(), **document}), RAW_OPTIONS)
