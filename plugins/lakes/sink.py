@@ -354,7 +354,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         for name in state.tables or [""]:
             snapshot, record = await self._run((await self._open_table(name)).load), state.tables.get(name)
             rows = snapshot.rows if snapshot else 0
-            is_own = record and record.is_owned and (rows <= record.rows or name in state.pending)
+            if record is None:  # a mirror keeps its state in another folder, so only the table's marker tells of it
+                is_own = bool(snapshot and snapshot.marker and not snapshot.is_user_table())
+            else:
+                is_own = record.is_owned and (rows <= record.rows or name in state.pending)
             has_records, is_foreign = has_records or rows > 0, is_foreign or (rows > 0 and not is_own)
         return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
 
