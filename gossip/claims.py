@@ -45,8 +45,8 @@ class SuspicionLimiter:
 
     def try_take_token(self, sender: NodeId, live: int, now: float) -> bool:
         """Take a token, and return True if this sender may start one more suspicion now."""
-        spent, at = self._spent.get(sender, (0.0, now))
-        spent = max(0.0, spent - (now - at) * self._rate) + 1
+        spent, spent_at = self._spent.get(sender, (0.0, now))
+        spent = max(0.0, spent - (now - spent_at) * self._rate) + 1
         if spent > max(MIN_BURST, live):
             return False
         self._spent[sender] = spent, now

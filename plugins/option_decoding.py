@@ -144,16 +144,16 @@ def _list_secret_paths(kind: Any) -> tuple[tuple[OptionPath, bool | None], ...]:
     return tuple(_find_secrets(kind, ()))
 
 
-def _find_secrets(kind: Any, at: OptionPath) -> Iterator[tuple[OptionPath, bool | None]]:
+def _find_secrets(kind: Any, path: OptionPath) -> Iterator[tuple[OptionPath, bool | None]]:
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         for field in msgspec.structs.fields(kind):
-            yield from _find_secrets(field.type, (*at, field.encode_name))
+            yield from _find_secrets(field.type, (*path, field.encode_name))
         return
     for meta in getattr(kind, "__metadata__", ()):
         if isinstance(meta, msgspec.Meta) and "secret" in (meta.extra or {}):
-            yield at, (meta.extra or {})["secret"]
+            yield path, (meta.extra or {})["secret"]
             return
-    inner = (*at, ANY_ITEM) if get_origin(kind) in (dict, list, tuple) else at
+    inner = (*path, ANY_ITEM) if get_origin(kind) in (dict, list, tuple) else path
     for part in get_args(kind):
         yield from _find_secrets(part, inner)
 
@@ -169,17 +169,17 @@ def _substitute_secrets(
     return plain, problems
 
 
-def _replace_at_path(data: Any, path: OptionPath, at: str, change: Callable[[Any, str], Any]) -> Any:
+def _replace_at_path(data: Any, path: OptionPath, location: str, change: Callable[[Any, str], Any]) -> Any:
     """Return a copy of `data` with `change` applied at the path. Data without that path stays as it is."""
     if not path:
-        return change(data, at)
+        return change(data, location)
     step, rest = path[0], path[1:]
     if isinstance(data, Mapping):
         keys = [key for key in data if step in (ANY_ITEM, key)]
-        changed = {key: _replace_at_path(data[key], rest, _extend_pointer(at, key), change) for key in keys}
+        changed = {key: _replace_at_path(data[key], rest, _extend_pointer(location, key), change) for key in keys}
         return {**data, **changed}
     if isinstance(data, list) and step == ANY_ITEM:
-        return [_replace_at_path(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
+        return [_replace_at_path(item, rest, f"{location}/{index}", change) for index, item in enumerate(data)]
     return data
 
 
@@ -188,20 +188,20 @@ def _substitute_secret(
     secret: Callable[[str], str],
     problems: list[OptionProblem],
     value: Any,
-    at: str,
+    location: str,
 ) -> Any:
     if isinstance(value, dict) and len(value) == 1 and isinstance(name := value.get("secret"), str) and name:
         return secret(name)
     if strict is None and isinstance(value, dict | list):
         inner = functools.partial(_substitute_secret, strict, secret, problems)
         if isinstance(value, dict):
-            return {key: inner(item, at) for key, item in value.items()}
-        return [inner(item, at) for item in value]
+            return {key: inner(item, location) for key, item in value.items()}
+        return [inner(item, location) for item in value]
     if value is None or strict is None or (not strict and isinstance(value, str)):
         return value
     problems.append(
         OptionProblem(
-            pointer=at,
+            pointer=location,
             message="must name a secret, not contain its value",
             value=MASK,
             allowed="{secret = NAME}",
@@ -212,35 +212,35 @@ def _substitute_secret(
 
 
 def _find_struct_problems(
-    kind: type[msgspec.Struct], data: Any, at: str, error: msgspec.ValidationError
+    kind: type[msgspec.Struct], data: Any, location: str, error: msgspec.ValidationError
 ) -> Iterator[OptionProblem]:
     """Yield every error of one struct. If no field has one, yield `error`, which converting the whole struct raised."""
     if not isinstance(data, Mapping):
         type_name = "nothing" if data is None else type(data).__name__
-        yield OptionProblem(pointer=at, message=f"must be a table, not {type_name}", value=data)
+        yield OptionProblem(pointer=location, message=f"must be a table, not {type_name}", value=data)
         return
-    problems = _find_field_problems(kind, data, at)
-    yield next(problems, None) or _report_refused_option(at, data, error)
+    problems = _find_field_problems(kind, data, location)
+    yield next(problems, None) or _report_refused_option(location, data, error)
     yield from problems
 
 
-def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], at: str) -> Iterator[OptionProblem]:
+def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], location: str) -> Iterator[OptionProblem]:
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     for key, value in data.items():
         if key not in fields:
-            yield _report_unknown_option(at, key, value, fields)
+            yield _report_unknown_option(location, key, value, fields)
     for name, field in fields.items():
         if name in data:
-            yield from _find_value_problems(field.type, data[name], _extend_pointer(at, name))
+            yield from _find_value_problems(field.type, data[name], _extend_pointer(location, name))
         elif field.required:
-            yield OptionProblem(pointer=_extend_pointer(at, name), message="is missing", remedy=f"add {name}")
+            yield OptionProblem(pointer=_extend_pointer(location, name), message="is missing", remedy=f"add {name}")
 
 
-def _report_refused_option(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
+def _report_refused_option(location: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
-        return OptionProblem(pointer=at, message=_format_error(error))
-    pointer, value = _extend_pointer(at, cause.field), mask_secrets(data.get(cause.field))
+        return OptionProblem(pointer=location, message=_format_error(error))
+    pointer, value = _extend_pointer(location, cause.field), mask_secrets(data.get(cause.field))
     if cause.key is not None and isinstance(value, Mapping):
         pointer, value = _extend_pointer(pointer, cause.key), value.get(cause.key)
     return OptionProblem(
@@ -252,11 +252,11 @@ def _report_refused_option(at: str, data: Mapping[str, Any], error: msgspec.Vali
     )
 
 
-def _report_unknown_option(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
+def _report_unknown_option(location: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
     names = sorted(known)
     near = find_nearest_name(str(key), names)
     return OptionProblem(
-        pointer=_extend_pointer(at, key),
+        pointer=_extend_pointer(location, key),
         message="is not an option of this plugin",
         value=mask_secrets(value),
         allowed=names,
@@ -264,36 +264,38 @@ def _report_unknown_option(at: str, key: Any, value: Any, known: Iterable[str]) 
     )
 
 
-def _find_value_problems(kind: Any, value: Any, at: str) -> Iterator[OptionProblem]:
+def _find_value_problems(kind: Any, value: Any, location: str) -> Iterator[OptionProblem]:
     """Yield the errors of one value. Descend into structs, lists and dicts, so that each error has its own pointer."""
     try:
         msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        problems = _find_nested_problems(kind, value, at, error)
-        yield next(problems, None) or _report_wrong_value(kind, value, at, error)
+        problems = _find_nested_problems(kind, value, location, error)
+        yield next(problems, None) or _report_wrong_value(kind, value, location, error)
         yield from problems
 
 
-def _find_nested_problems(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> Iterator[OptionProblem]:
+def _find_nested_problems(
+    kind: Any, value: Any, location: str, error: msgspec.ValidationError
+) -> Iterator[OptionProblem]:
     for part in _split_union(kind):
         origin, arguments = get_origin(part), get_args(part)
         if isinstance(part, type) and issubclass(part, msgspec.Struct) and isinstance(value, Mapping):
-            yield from _find_struct_problems(part, value, at, error)
+            yield from _find_struct_problems(part, value, location, error)
             return
         if origin is dict and isinstance(value, Mapping):
             for key, item in value.items():
-                yield from _find_value_problems(arguments[1], item, _extend_pointer(at, key))
+                yield from _find_value_problems(arguments[1], item, _extend_pointer(location, key))
         elif origin in (list, tuple) and isinstance(value, list) and arguments:
             for index, item in enumerate(value):
-                yield from _find_value_problems(arguments[0], item, f"{at}/{index}")
+                yield from _find_value_problems(arguments[0], item, f"{location}/{index}")
 
 
-def _report_wrong_value(kind: Any, value: Any, at: str, error: msgspec.ValidationError) -> OptionProblem:
+def _report_wrong_value(kind: Any, value: Any, location: str, error: msgspec.ValidationError) -> OptionProblem:
     description = msgspec.json.schema(kind)
     allowed = description.get("enum") or description.get("type")
     if allowed is None:
         allowed = [part.get("type") for part in description.get("anyOf", ()) if part.get("type")] or None
-    return OptionProblem(pointer=at, message=_format_error(error), value=mask_secrets(value), allowed=allowed)
+    return OptionProblem(pointer=location, message=_format_error(error), value=mask_secrets(value), allowed=allowed)
 
 
 def _split_union(kind: Any) -> tuple[Any, ...]:

@@ -640,7 +640,9 @@ def assemble_fragments(
         return None
     del waiting[name]
     try:
-        data = zlib.decompressobj().decompress(b"".join(received[at] for at in sorted(received)), MAX_ASSEMBLED_BYTES)
+        data = zlib.decompressobj().decompress(
+            b"".join(received[index] for index in sorted(received)), MAX_ASSEMBLED_BYTES
+        )
     except zlib.error as error:
         raise ValueError(f"damaged pieces: {error}") from None
     return msgspec.msgpack.decode(data, type=kind)

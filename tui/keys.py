@@ -165,7 +165,9 @@ def _choose_action(ui: UiState, key: str, snapshot: Snapshot) -> str:
         priority = max((task.priority for task in tasks), default=5) + int(f"{key}1")
         return f"priority={max(0, min(9, priority))}"
     at_sites = [task.sites.statuses for task in tasks if task.sites and task.state == "scheduled"]
-    has_failed = any(task.state in RETRYABLE_STATES for task in tasks) or any("failing" in at for at in at_sites)
+    has_failed = any(task.state in RETRYABLE_STATES for task in tasks) or any(
+        "failing" in status for status in at_sites
+    )
     return ACTIONS.get(key, "retry" if has_failed else "resume")
 
 

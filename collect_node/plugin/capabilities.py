@@ -206,7 +206,7 @@ class WritesFiles(Capability):
 
     @classmethod
     @abstractmethod
-    def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
+    def export(cls, roots: Roots, path: str, resume_from: tuple[int, int], seen: str) -> ExportPiece:
         """Read a piece of the published result, for `collect task export`. Raise `Permanent` if that is impossible.
 
         Args:

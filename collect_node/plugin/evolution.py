@@ -68,7 +68,7 @@ def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
 
 def _find_codes(texts: list[Any], inferred: Type) -> dict[int, str]:
     """Return the misfits that would have made a column text if they had been in the sample of a CSV file."""
-    return {at: "it may be a code" for at, text in enumerate(texts) if is_number_like_code(text, inferred)}
+    return {index: "it may be a code" for index, text in enumerate(texts) if is_number_like_code(text, inferred)}
 
 
 def build_twin_error(kind: str, new: str, existing: str) -> Permanent:
@@ -245,7 +245,9 @@ class SchemaEvolution:
         names = [name for name in fields | columns if name in columns]
         converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in names}
         if errors:
-            raise RecordsRefused([RecordError(batch.records[at], errors[at], code="type") for at in sorted(errors)])
+            raise RecordsRefused(
+                [RecordError(batch.records[index], errors[index], code="type") for index in sorted(errors)]
+            )
         for name, values in converted.items():
             if self.get_column(name).name != name:
                 self._count_other_spelling(name, fields.get(name), sum(value is not None for value in values))
@@ -395,7 +397,11 @@ class SchemaEvolution:
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
         """In a table that sites share, the rows and the declared types of the other sites must still fit."""
         exact = (types.DECIMAL, types.parse_type("decimal(38,19)")) if wanted == types.FLOAT64 else ()
-        stored = (at for at in exact if self._choose_field(replace(column, type=at, native=None)).type == at)
+        stored = (
+            candidate
+            for candidate in exact
+            if self._choose_field(replace(column, type=candidate, native=None)).type == candidate
+        )
         return next(stored, column.type)
 
     def _convert_values(self, column: Field, own: Type | None, values: list[Any]) -> tuple[list[Any], dict[int, str]]:

@@ -158,7 +158,9 @@ class BackupReplay:
         if deleted := [command.at_ms for command in commands if command.kind == "delete"]:
             parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "b")
             if (created := max((part.created_ms for part in parts), default=0)) > min(deleted):
-                between = (created + max(at for at in deleted if at < created)) // 2  # clocks differ
+                between = (
+                    created + max(deleted_ms for deleted_ms in deleted if deleted_ms < created)
+                ) // 2  # clocks differ
                 return [fact for key, fact in facts.items() if self._seen[slot, key] > between]
         return facts.values()
 

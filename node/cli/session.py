@@ -78,7 +78,9 @@ def complete_site_name(context: "CompletionContext") -> list[str]:
     """List the names of sites that begin with the word being typed."""
 
     async def list_names(client: AsyncClient, tenant: str | None) -> list[str]:
-        return [at.name for at in await client.list_sites(tenant=tenant) if at.name.startswith(context.incomplete)]
+        return [
+            site.name for site in await client.list_sites(tenant=tenant) if site.name.startswith(context.incomplete)
+        ]
 
     return _fetch_completions(context, list_names)
 

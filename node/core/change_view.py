@@ -22,7 +22,9 @@ def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None
     spec = task.effective.spec
     if spec.mode != "incremental" or spec.incremental is not None:
         return None
-    position = next((at for name, at in _list_positions(task) if at is not None and run in ("", name)), None)
+    position = next(
+        (candidate for name, candidate in _list_positions(task) if candidate is not None and run in ("", name)), None
+    )
     if isinstance(position, dict) and position.keys() >= {"log", "step", "at"}:
         with contextlib.suppress(msgspec.ValidationError):  # another source may have the same keys
             return msgspec.convert(position, ChangePosition)

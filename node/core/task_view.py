@@ -496,13 +496,13 @@ class TaskReader:
         groups: dict[tuple[str, str, str, str], ErrorEntry] = {}
         for run, letter in merge.list_dead_letters(self.facts):
             key = (run, letter.step, letter.code, letter.reason)
-            at = format_timestamp(letter.at_ms)
+            timestamp = format_timestamp(letter.at_ms)
             if (known := groups.get(key)) is None:
                 groups[key] = ErrorEntry(run=run, shard=letter.shard, step=letter.step, code=letter.code,
-                                         reason=letter.reason, count=1, at=at)  # fmt: skip
+                                         reason=letter.reason, count=1, at=timestamp)  # fmt: skip
             else:
                 known.count += 1
-                known.at = max(known.at, at)
+                known.at = max(known.at, timestamp)
         return list(groups.values())
 
     def list_dead_letters(self) -> list[DeadLetterItem]:

@@ -179,11 +179,13 @@ class _SinkProxy:
 
 
 def _restore_refusals(refused: Sequence[RefusedRecord], sent: dict[int, Sequence[Record]]) -> CollectError:
-    if foreign := next((at for at in refused if at.request not in sent), None):
+    if foreign := next((refusal for refusal in refused if refusal.request not in sent), None):
         return Permanent(
             f"faulty plugin: it rejected a record that it did not receive ({foreign.reason})", code="plugin"
         )
-    return RecordsRefused([RecordError(sent[at.request][at.index], at.reason, code=at.code) for at in refused])
+    return RecordsRefused(
+        [RecordError(sent[refusal.request][refusal.index], refusal.reason, code=refusal.code) for refusal in refused]
+    )
 
 
 def _forward_method(name: str) -> Callable[..., Awaitable[Any]]:

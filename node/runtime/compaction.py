@@ -136,7 +136,7 @@ class Compactor:
     def _pick_due_slots(self, now: float) -> list[int]:
         ledgers = self.core.replicator.ledgers
         grown = {slot: ledger.uncompacted_bytes for slot, ledger in ledgers.items() if ledger.uncompacted_bytes}
-        chosen = [slot for slot, at in self._recompact_at.items() if now >= at]
+        chosen = [slot for slot, due_at in self._recompact_at.items() if now >= due_at]
         chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= self.policy.quiet]
         if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))

@@ -105,8 +105,8 @@ class LoopLagMeter:
     def measure_lag(self, now: float) -> float:
         late = 0.0 if self._last is None else max(0.0, now - self._last - self._interval)
         self._last = now
-        at, worst = self._worst
-        if late >= worst or now - at > self.WINDOW:
+        measured_at, worst = self._worst
+        if late >= worst or now - measured_at > self.WINDOW:
             self._worst = (now, late)
         return self._worst[1]
 

@@ -104,11 +104,13 @@ class AccessTokens(SharedRecords[AccessTokenRecord]):
 
     def list_unshared_uses(self) -> list[AccessTokenRecord]:
         """Return the records whose latest use here should be sent to the other members."""
-        used_records = [(record, at) for key, at in self.uses.items() if (record := self.get(key)) is not None]
+        used_records = [
+            (record, used_at) for key, used_at in self.uses.items() if (record := self.get(key)) is not None
+        ]
         return [
-            msgspec.structs.replace(record, used=at)
-            for record, at in used_records
-            if at >= record.used + USE_RECORD_INTERVAL
+            msgspec.structs.replace(record, used=used_at)
+            for record, used_at in used_records
+            if used_at >= record.used + USE_RECORD_INTERVAL
         ]
 
 

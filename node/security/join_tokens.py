@@ -175,7 +175,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     @property
     def users_in_order(self) -> list[NodeId]:
         """The nodes that used it, earliest first."""
-        return [node for _, node in sorted((at, node) for node, at in self.used)]
+        return [node for _, node in sorted((used_at, node) for node, used_at in self.used)]
 
     @property
     def excess_users(self) -> frozenset[NodeId]:
@@ -189,8 +189,8 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
     def merge(self, other: "JoinTokenRecord") -> "JoinTokenRecord":
         """Merge with another copy."""
         used = dict(self.used)
-        for node, at in other.used:
-            used[node] = min(at, used.get(node, at))
+        for node, used_at in other.used:
+            used[node] = min(used_at, used.get(node, used_at))
         return JoinTokenRecord(
             verifier=self.verifier,
             expires=min(self.expires, other.expires),
@@ -208,7 +208,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
             and _is_valid_node_id(self.issuer)
             and len(self.used) <= MAX_CLAIMS
             and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
-            and all(0 <= at < 1 << 53 and _is_valid_node_id(node) for node, at in self.used)
+            and all(0 <= used_at < 1 << 53 and _is_valid_node_id(node) for node, used_at in self.used)
         )
         if not valid:
             raise BadRoster("the record of a join token has a value out of bounds")

@@ -77,4 +77,8 @@ class SecretCatalog(SharedRecords[SecretVersion]):
         """Return the connections of all tenants, by the name of their secret."""
         versions = sorted([*self._records.values(), *self.applied.values()], key=lambda version: version.stamp)
         newest = {version.name: version for version in versions}
-        return {at.name: at.connection for at in newest.values() if at.connection and not at.deleted}
+        return {
+            version.name: version.connection
+            for version in newest.values()
+            if version.connection and not version.deleted
+        }

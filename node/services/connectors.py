@@ -301,9 +301,15 @@ class ConnectorService(Service):
     def _list_pending(self) -> list[str]:
         """List the connectors that this node must install, upgrade or remove."""
         programs = self._programs
-        wanted = {name: at for name, at in self._releases.items() if not programs.list_refused_packages(at)}
+        wanted = {
+            name: candidate
+            for name, candidate in self._releases.items()
+            if not programs.list_refused_packages(candidate)
+        }
         present = (name for name in programs.list_environments() if name not in wanted)
-        unwanted = [name for name in present if (at := programs.find_installation(name)) and at.from_mesh]
+        unwanted = [
+            name for name in present if (installation := programs.find_installation(name)) and installation.from_mesh
+        ]
         return unwanted + [name for name, release in wanted.items() if not self._has_release(name, release)]
 
     def _announce_offers(self) -> None:

@@ -124,7 +124,11 @@ class SessionService(Service):
         """An owner who opens too many sessions has lost some, so the one that was used least recently is closed."""
 
         def list_running(only: str = "") -> list[_Session]:
-            return [at for at in self._sessions.values() if at.owner and only in ("", at.owner) and not at.report]
+            return [
+                session
+                for session in self._sessions.values()
+                if session.owner and only in ("", session.owner) and not session.report
+            ]
 
         def has_room() -> bool:
             return len(list_running(owner)) < MAX_PER_OWNER and len(list_running()) < MAX_OWNED

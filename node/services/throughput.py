@@ -39,8 +39,8 @@ class RingBuffer(msgspec.Struct):
     length: int
     sums: dict[int, list[int]] = {}
 
-    def add(self, at: float, amounts: Sequence[int]) -> None:
-        number = int(at // self.step)
+    def add(self, now: float, amounts: Sequence[int]) -> None:
+        number = int(now // self.step)
         if number not in self.sums:
             self.sums = {known: sums for known, sums in self.sums.items() if known >= number - self.length}
         self.sums[number] = list(map(add, self.sums.get(number, [0] * len(amounts)), amounts))
@@ -91,15 +91,15 @@ class ThroughputService(Service):
             self.record_counts(time.time())
             self.save_rings()
 
-    def record_counts(self, at: float) -> None:
-        """Attribute everything counted since the last call to the time `at`."""
+    def record_counts(self, counted_at: float) -> None:
+        """Attribute everything counted since the last call to the time `counted_at`."""
         counters = self.host.run_counters
         written, dead = (counters.records[kind].total() for kind in ("written", "dead"))
         failed = sum(number for (_, state), number in counters.runs.items() if state == "failed")
         counted = [written, counters.read_bytes.total(), dead, counters.runs.total(), failed]
         if counted != self._counted:
             for ring in self._rings.values():
-                ring.add(at, [now - before for now, before in zip(counted, self._counted, strict=True)])
+                ring.add(counted_at, [now - before for now, before in zip(counted, self._counted, strict=True)])
             self._counted, self._unsaved = counted, True
 
     def save_rings(self) -> None:

@@ -39,7 +39,9 @@ MAX_BYTES = 60_000
 _SSH_PORT = 22
 BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)
 """The URL of such a connection is a base, to which a task adds a path."""
-_OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {at: (at,) for at in STORE_OPTIONS.values()}
+_OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {
+    option: (option,) for option in STORE_OPTIONS.values()
+}
 """The options that a connection may set, by its kind."""
 _FORBIDDEN_IN_TASK = ("password", "tls", "auth", *STORE_OPTIONS.values())
 _STORE_PASSWORDS = {"s3": "secret_key", "gcs": "service_account_key", "sftp": "password"}
@@ -449,7 +451,10 @@ def _strip_engine(url: str) -> str:
 def list_requests(table: PluginTable) -> list[PluginTable]:
     """List the table itself and the `parent` requests of an HTTP source."""
     parents = table.get("parent", [])
-    return [table, *(at for at in (parents if isinstance(parents, list) else [parents]) if isinstance(at, dict))]
+    return [
+        table,
+        *(parent for parent in (parents if isinstance(parents, list) else [parents]) if isinstance(parent, dict)),
+    ]
 
 
 def _change_requests(table: PluginTable, change: Callable[[PluginTable], PluginTable]) -> PluginTable:
@@ -491,8 +496,10 @@ def unbind_table(table: PluginTable) -> PluginTable:
     """Return a bound table as a user would write it. The source of a task with `sites` is not bound."""
     if "connection" in table and "connection_url" not in table:
         return table
-    relative = {name: at.removeprefix("/") for name, at in extract_identity(table).items() if name in ("url", "path")}
-    return {name: at for name, at in (table | relative).items() if name != "connection_url" and at != ""}
+    relative = {
+        name: value.removeprefix("/") for name, value in extract_identity(table).items() if name in ("url", "path")
+    }
+    return {name: value for name, value in (table | relative).items() if name != "connection_url" and value != ""}
 
 
 def _strip_base(address: str, base: str) -> str:
@@ -535,7 +542,9 @@ def extract_identity(table: PluginTable) -> PluginTable:
 
     def strip_url(request: PluginTable) -> PluginTable:
         named = {name: str(request[name]) for name in ("url", "path") if name in request}
-        return request | {name: "" if at == url else _strip_base(at, url) or at for name, at in named.items()}
+        return request | {
+            name: "" if value == url else _strip_base(value, url) or value for name, value in named.items()
+        }
 
     return _change_requests(table, strip_url) | {"connection_url": fingerprint}
 

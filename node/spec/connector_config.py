@@ -34,7 +34,11 @@ def list_connector_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
     """List the sources and sinks whose `config` is to be checked, with their pointers."""
     sinks = [("/sink" if len(spec.sink) == 1 else f"/sink/{index}", table) for index, table in enumerate(spec.sink)]
     tables = [("/source", spec.source), *sinks]
-    return [at for at in tables if at[1].get("plugin") in ("singer", "airbyte") and at[1].get("check_config", True)]
+    return [
+        located
+        for located in tables
+        if located[1].get("plugin") in ("singer", "airbyte") and located[1].get("check_config", True)
+    ]
 
 
 def check_connector_config(table: PluginTable, details: ConnectorDetails | None, pointer: str) -> list[ProblemItem]:
@@ -122,16 +126,16 @@ class _ConfigChecker:
                 remedy = f"add it; `collect connectors show {self._program}` lists the options"
                 yield ProblemItem(pointer=f"{pointer}/{escape_pointer(name)}", message="is missing", remedy=remedy)
         for name, value in table.items():
-            at = f"{pointer}/{escape_pointer(name)}"
+            field_pointer = f"{pointer}/{escape_pointer(name)}"
             if name in known:
-                yield from self.find_problems(known[name], value, at)
+                yield from self.find_problems(known[name], value, field_pointer)
             elif known and self._steps < MAX_STEPS and not get_part(schema, "additionalProperties", dict):
                 self._steps += len(known)
                 near = find_closest_word(name, (str(other) for other in known if other not in table))
                 if near or is_top:  # a nested table often has free keys
                     remedy = f"did you mean {near}?" if near else "remove it"
                     yield ProblemItem(
-                        pointer=at,
+                        pointer=field_pointer,
                         message=f"is not an option of {self._program}",
                         allowed=sorted(map(str, known)),
                         remedy=f"{remedy} (if the connector reads it anyway, set check_config = false)",

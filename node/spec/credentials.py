@@ -73,11 +73,11 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, dict):
         sensitive = location.endswith((".headers", ".params", ".config", "steps.env"))
         for key, inner in value.items():
-            at = f"{location}.{key}"
+            field_path = f"{location}.{key}"
             if sensitive and is_credential(key) and _is_literal_text(inner):
-                yield at, '{secret = "NAME"}'
+                yield field_path, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
-                yield from _find_credentials(inner, at)
+                yield from _find_credentials(inner, field_path)
     elif isinstance(value, list):
         for inner in value:
             yield from _find_credentials(inner, location)

@@ -110,8 +110,8 @@ def find_first_start(spec: TaskSpec, now: datetime) -> datetime:
 def _find_next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:
     check_schedule(schedule)
     # In a repeated hour the library returns the first of the two instants, which may be in the past.
-    instants = (at.astimezone(UTC) for at in CronSim(schedule, after.astimezone(load_timezone(timezone))))
-    return next(at for at in instants if at > after)
+    instants = (instant.astimezone(UTC) for instant in CronSim(schedule, after.astimezone(load_timezone(timezone))))
+    return next(instant for instant in instants if instant > after)
 
 
 def format_run_instant(ms: int) -> str:

@@ -106,7 +106,9 @@ def parse_amounts(table: Any, problems: SpecProblems, pointer: str = "") -> Any:
         if key in SECTIONS:
             parsed[key] = parse_amounts(value, problems, f"{pointer}/{key}")
         elif key == "steps" and isinstance(value, list):
-            parsed[key] = [parse_amounts(step, problems, f"{pointer}/steps/{at}") for at, step in enumerate(value)]
+            parsed[key] = [
+                parse_amounts(step, problems, f"{pointer}/steps/{index}") for index, step in enumerate(value)
+            ]
         elif key in AMOUNT_PARSERS and isinstance(value, str | int | float) and not isinstance(value, bool):
             try:
                 parsed[key] = AMOUNT_PARSERS[key](value)

@@ -72,7 +72,7 @@ def _parse_property(part: Record) -> Type | None:
     options = [option for option in part.get("anyOf") or part.get("oneOf") or () if isinstance(option, dict)]
     variants = {
         *map(_parse_property, options),
-        *(_parse_variant({**part, "type": at}) for at in _list_type_names(part)),
+        *(_parse_variant({**part, "type": type_name}) for type_name in _list_type_names(part)),
     }
     variants.discard(None)
     if len(variants) < 2:

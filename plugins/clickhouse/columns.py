@@ -120,7 +120,7 @@ def parse_native_type(native: str) -> Type | None:
     if match := re.fullmatch(r"Array\((.*)\)|Map\(([^,]*), (.*)\)", native):
         children = [child for part in match.groups() if part and (child := parse_native_type(part))]
         if len(children) == (1 if match[1] else 2) and all(
-            at.children or at.kind in (*_NUMBERS, "text") for at in children
+            child.children or child.kind in (*_NUMBERS, "text") for child in children
         ):
             return types.build_list_type(*children) if match[1] else types.build_map_type(*children)
     if re.fullmatch(r"U?Int(128|256)", native):

@@ -227,7 +227,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         for stager in self._stagers.values():
             await stager.insert_pending()
-        writes = [at.write for at in self._stagers.values() if at.write.staged or at.write.replaces]
+        writes = [stager.write for stager in self._stagers.values() if stager.write.staged or stager.write.replaces]
 
         async def advance(state: State) -> Sequence[StagedWrite]:
             context = self._shard
@@ -308,7 +308,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 for transfer, _ in prepared:
                     await store.drop_table(transfer.prepared)
                 try:
-                    prepared = [made for at in writes if (made := await preparer.prepare_transfer(at, state))]
+                    prepared = [made for write in writes if (made := await preparer.prepare_transfer(write, state))]
                 except CollectError:
                     if (await store.read_state()).number == number:
                         raise
@@ -365,7 +365,11 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         store = self._open_store(task)
         while True:
             state = await store.load_state()
-            tables = {at: await find_storage(self._db, at) for at in state.min_rows if not at.startswith(store.prefix)}
+            tables = {
+                table: await find_storage(self._db, table)
+                for table in state.min_rows
+                if not table.startswith(store.prefix)
+            }
             losses = {name: loss for name, table in tables.items() if (loss := describe_loss(name, table, state))}
             if not losses or (not accept and (await store.read_state()).number == state.number):
                 return "; ".join(losses.values())

@@ -174,7 +174,9 @@ async def read_table(
     query = f"SELECT {selected} FROM {quote_name(table.name)}{final} WHERE {where}{order}"
     async with contextlib.aclosing(db.stream_tables(query)) as blocks:
         async for block in blocks:
-            columns = {at.name: _cast_column(block[index], table, at) for index, at in enumerate(table.schema.fields)}
+            columns = {
+                field.name: _cast_column(block[index], table, field) for index, field in enumerate(table.schema.fields)
+            }
             yield pa.table(columns | ({_HASH: block[_HASH]} if is_ordered else {}))
 
 

@@ -53,7 +53,7 @@ class TableStager:
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
         self._evolution = SchemaEvolution(
             context,
-            Schema(tuple(replace(at, nullable=True) if at.name in key else at for at in known.values())),
+            Schema(tuple(replace(field, nullable=True) if field.name in key else field for field in known.values())),
             choose_field=choose_shared_field if context.site else choose_field,
             overrides={name: types.parse_type(word) for name, word in context.options.types.items()},
             fixed=self._fixed.native if self._fixed else (),
@@ -66,12 +66,16 @@ class TableStager:
 
         table = await self.convert_batch(batch)
         self._seen |= {*table.column_names, *(field.name for field in batch.schema.fields)}
-        columns = [at for at in self._evolution.schema.fields if at.name in self._seen and at.type != types.NULL]
+        columns = [
+            field for field in self._evolution.schema.fields if field.name in self._seen and field.type != types.NULL
+        ]
         if self._fixed:
-            columns = [replace(at, nullable=True) for at in columns if at.name not in self._fixed.computed]
+            columns = [replace(field, nullable=True) for field in columns if field.name not in self._fixed.computed]
         if not columns:
             if batch.records:
-                raise RecordsRefused([RecordError(at, "no field has a value", code="column") for at in batch.records])
+                raise RecordsRefused(
+                    [RecordError(record, "no field has a value", code="column") for record in batch.records]
+                )
             return
         if columns != self.columns or not self._table:
             await self.insert_pending()
@@ -127,16 +131,22 @@ class TableStager:
         try:
             if (table := self._evolution.cast_table(own)) is None:
                 values, get_column = self._evolution.convert_batch(own), self._evolution.get_column
-                table = pa.table({at: arrow.build_array(values[at], get_column(at).type) for at in values})
+                table = pa.table({name: arrow.build_array(values[name], get_column(name).type) for name in values})
         except RecordsRefused as refused:
             originals = {id(copy): record for copy, record in zip(own.records, batch.records, strict=True)}
-            errors = [RecordError(originals[id(at.record)], at.reason, code=at.code) for at in refused.errors]
+            errors = [
+                RecordError(originals[id(error.record)], error.reason, code=error.code) for error in refused.errors
+            ]
             raise RecordsRefused(errors) from None
         if misfits := self._find_misfits(table, len(batch.records)):
-            raise RecordsRefused([RecordError(batch.records[at], misfits[at], code="type") for at in sorted(misfits)])
+            raise RecordsRefused(
+                [RecordError(batch.records[index], misfits[index], code="type") for index in sorted(misfits)]
+            )
         table = table.select([field.name for field in table.schema if field.type != pa.null()])
         if self._is_mirror and table.num_columns:
-            table = table.append_column(DELETED, pa.array([at == "delete" for at in _list_changes(batch)], pa.bool_()))
+            table = table.append_column(
+                DELETED, pa.array([change == "delete" for change in _list_changes(batch)], pa.bool_())
+            )
         return table
 
     def _find_misfits(self, table: "pa.Table", count: int) -> dict[int, str]:
@@ -184,7 +194,7 @@ def _find_outliers(values: "pa.ChunkedArray", column: Field, first: str, last: s
     low, high = times.parse_instant(first) // step, (times.parse_instant(last) + times.DAY) // step - 1
     ticks = values.cast(pa.int32() if is_date else pa.int64())
     low, high = max(low, 2 - 2**63), min(high, 2**63 - 2)
-    if all(at is None or low <= at <= high for at in pc.min_max(ticks).as_py().values()):
+    if all(tick is None or low <= tick <= high for tick in pc.min_max(ticks).as_py().values()):
         return []
     return list(pc.indices_nonzero(pc.or_(pc.less(ticks, low), pc.greater(ticks, high))).to_pylist())
 
@@ -196,10 +206,10 @@ def _list_changes(batch: Batch) -> list[object]:
 
 
 def _drop_change_fields(batch: Batch) -> Batch:
-    schema = Schema(tuple(at for at in batch.schema.fields if at.name not in CHANGE_FIELDS), batch.schema.key)
+    schema = Schema(tuple(field for field in batch.schema.fields if field.name not in CHANGE_FIELDS), batch.schema.key)
     if isinstance(batch.records, Columns):
         table = batch.records.table
         kept = [name for name in table.column_names if name not in CHANGE_FIELDS]
         return replace(batch, schema=schema, records=Columns(table.select(kept)))
-    records = [{name: value for name, value in at.items() if name not in CHANGE_FIELDS} for at in batch.records]
+    records = [{name: value for name, value in record.items() if name not in CHANGE_FIELDS} for record in batch.records]
     return replace(batch, schema=schema, records=records)

@@ -191,14 +191,17 @@ class StateStore:
             [build_view(transfer.name, transfer.layout)] if has_view and (transfer.replaces or transfer.added) else []
         )
         if transfer.replaces:
-            others = [quote_name(at + transfer.name) for at in (VERSIONS, COUNTS) if at != transfer.layout]
+            others = [quote_name(prefix + transfer.name) for prefix in (VERSIONS, COUNTS) if prefix != transfer.layout]
             drops = [f"DROP TABLE IF EXISTS {name}" for name in others]
             return [f"CREATE OR REPLACE TABLE {target} CLONE AS {prepared}", *view, *drops]
         partitions = await self._db.fetch_rows(f"SELECT DISTINCT _partition_id FROM {prepared}")
         return [
             *(f"ALTER TABLE {target} ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in transfer.added),
             *view,
-            *(f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(at)} TO TABLE {target}" for (at,) in partitions),
+            *(
+                f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(partition)} TO TABLE {target}"
+                for (partition,) in partitions
+            ),
         ]
 
     async def _list_site_statements(self, transfer: Transfer) -> list[str]:
@@ -207,11 +210,13 @@ class StateStore:
         prepared, target = transfer.prepared, quote_name(name)
         tables = await describe_tables(self._db, [prepared, name])
         lacking = (
-            [at for at in tables[name].native.items() if at[0] not in tables[prepared].native]
+            [column for column in tables[name].native.items() if column[0] not in tables[prepared].native]
             if len(tables) == 2
             else []
         )
-        added = [f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(at)} {native}" for at, native in lacking]
+        added = [
+            f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(name)} {native}" for name, native in lacking
+        ]
         if transfer.empties:
             return [*added, f"ALTER TABLE {target} MOVE PARTITION {site} TO TABLE {prepared}"]
         if transfer.replaces:

@@ -227,7 +227,9 @@ class TablePreparer:
         """Create the table and its view, and add the columns of the sources. Other sites may be doing the same."""
         needed = [field for table in sources for field in table.schema.fields]
         required = (SITE, *write.key) if write.layout else (SITE,)
-        columns = {at.name: choose_shared_field(replace(at, nullable=at.name not in required)) for at in needed}
+        columns = {
+            field.name: choose_shared_field(replace(field, nullable=field.name not in required)) for field in needed
+        }
         name, turn = write.layout + write.name, f"{self.db.database} {write.name} columns"
         while (stored := await find_storage(self.db, write.name)) or columns:
             await self.claim_table(write, stored)
@@ -235,7 +237,9 @@ class TablePreparer:
                 await self._create_table(
                     Transfer(quote_name(name), "", write.layout, site=self.context.site), [*columns.values()], write.key
                 )
-            elif added := [replace(at, nullable=True) for at in columns.values() if at.name not in stored.native]:
+            elif added := [
+                replace(field, nullable=True) for field in columns.values() if field.name not in stored.native
+            ]:
                 additions = ", ".join(f"ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in added)
                 await self.db.execute(f"ALTER TABLE {quote_name(name)} {additions}", query_id=turn)
             elif not write.layout or await self._has_current_view(write.name, stored):
@@ -257,10 +261,15 @@ class TablePreparer:
                 fields = merge_columns(fields, table.schema.fields)
             else:
                 known = {field.name for field in fields}
-                fields = [*fields, *(replace(at, nullable=True) for at in table.schema.fields if at.name not in known)]
+                fields = [
+                    *fields,
+                    *(replace(field, nullable=True) for field in table.schema.fields if field.name not in known),
+                ]
         if stored is not None and not stored.is_made:
             return fields
-        return [replace(at, nullable=False) if write.layout and at.name in write.key else at for at in fields]
+        return [
+            replace(field, nullable=False) if write.layout and field.name in write.key else field for field in fields
+        ]
 
     async def _create_table(self, transfer: Transfer, fields: list[Field], key: Sequence[str]) -> None:
         columns = [

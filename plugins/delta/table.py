@@ -76,7 +76,7 @@ def _format_type(source: Type) -> Any:
 def _parse_type(source: Any) -> Type:
     match source:
         case {"type": "struct", "fields": fields}:
-            return Type("struct", children=tuple(Field(at["name"], _parse_type(at["type"])) for at in fields))
+            return Type("struct", children=tuple(Field(field["name"], _parse_type(field["type"])) for field in fields))
         case {"type": "array", "elementType": item}:
             return types.build_list_type(_parse_type(item))
         case {"type": "map", "keyType": key, "valueType": value}:
@@ -155,7 +155,7 @@ class DeltaLakeTable(LakeTable[Any]):
             columns = table.metadata().partition_columns
             partition = [fields[name]["metadata"].get(DERIVED, name) for name in columns]
             own = (field for field in fields.values() if not (self.writer and DERIVED in field["metadata"]))
-            schema = Schema(tuple(Field(at["name"], _parse_type(at["type"]), at["nullable"]) for at in own))
+            schema = Schema(tuple(Field(field["name"], _parse_type(field["type"]), field["nullable"]) for field in own))
             actions = pa.table(table.get_add_actions())
             marker = table.transaction_version(self.writer) if self.writer else None
         log = _Log(table, fields, {}, set())
@@ -181,8 +181,8 @@ class DeltaLakeTable(LakeTable[Any]):
         def list_values(name: str) -> list[Any]:
             return list_json_values(flat[name]) if name in names else [None] * len(flat)
 
-        integers = (at for at, field in log.fields.items() if field["type"] in ("byte", "short", "integer", "long"))
-        limits = {at: [list_values(f"{part}.{at}") for part in ("min", "max", "null_count")] for at in integers}
+        integers = (name for name, field in log.fields.items() if field["type"] in ("byte", "short", "integer", "long"))
+        limits = {name: [list_values(f"{part}.{name}") for part in ("min", "max", "null_count")] for name in integers}
         values = {text: list_values(f"partition.{column}") for text, column in partition.items()}
         columns = map(list_values, ("path", "size_bytes", "num_records", "deletion_vector.cardinality"))
         for index, (path, size, counted, deleted) in enumerate(zip(*columns, strict=True)):
@@ -190,9 +190,9 @@ class DeltaLakeTable(LakeTable[Any]):
             if deleted is not None:
                 log.masked.add(name)
             rows = sum(map(len, read_parquet(self.store, name, []))) if counted is None else counted
-            bounds = {at: (low[index], high[index], nulls[index]) for at, (low, high, nulls) in limits.items()}
-            known = {at: limit for at, limit in bounds.items() if None not in limit}
-            yield DataFile(name, rows - (deleted or 0), size, {at: row[index] for at, row in values.items()}, known)
+            bounds = {name: (low[index], high[index], nulls[index]) for name, (low, high, nulls) in limits.items()}
+            known = {name: limit for name, limit in bounds.items() if None not in limit}
+            yield DataFile(name, rows - (deleted or 0), size, {name: row[index] for name, row in values.items()}, known)
 
     def _locate_file(self, path: str) -> str:
         """Return the name of a file within the folder. A path in the log is a URI, which may be absolute."""
@@ -212,14 +212,20 @@ class DeltaLakeTable(LakeTable[Any]):
 
         log: _Log = snapshot.handle
         names = self._match_columns(log, file.name)
-        constants = {_name_partition_column(at) if at not in log.fields else at: v for at, v in file.partition.items()}
-        wanted = [stored for stored, at in names.items() if (columns is None or at in columns) and at not in constants]
-        if nested := next((at for at in wanted if _PHYSICAL_NAME in str(log.fields[names[at]]["type"])), ""):
+        constants = {
+            _name_partition_column(name) if name not in log.fields else name: v for name, v in file.partition.items()
+        }
+        wanted = [
+            stored for stored, name in names.items() if (columns is None or name in columns) and name not in constants
+        ]
+        if nested := next((name for name in wanted if _PHYSICAL_NAME in str(log.fields[names[name]]["type"])), ""):
             reason = f"the column {names[nested]} has fields with column mapping, which is not supported"
             raise Permanent(f"{self.options.path}: {reason}; export the table without it", code="table")
         mask, start = self._read_mask(log, file.name) if file.name in log.masked else None, 0
         for stored in super().read_file(snapshot, file, wanted):
-            rows = stored.rename_columns([names[at] for at in stored.column_names]) if stored.num_columns else stored
+            rows = (
+                stored.rename_columns([names[name] for name in stored.column_names]) if stored.num_columns else stored
+            )
             for name, value in constants.items():
                 kind = _parse_type(log.fields[name]["type"])
                 constant = arrow.build_array([None if value is None else convert_value(value, kind)], kind)
@@ -382,7 +388,7 @@ def _upgrade_protocol(log: _Log | None, *, needs_datetimes: bool) -> list[dict[s
 
 
 def _describe_file(file: DataFile, change: TableCommit) -> dict[str, Any]:
-    values = {_name_partition_column(at): None if v is None else to_text(v) for at, v in file.partition.items()}
+    values = {_name_partition_column(name): None if v is None else to_text(v) for name, v in file.partition.items()}
     return {"path": file.name, "size": file.size, "partitionValues": values, "dataChange": not change.is_compaction}
 
 

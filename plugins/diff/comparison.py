@@ -223,8 +223,10 @@ class _Comparison:
     def _list_rows(self, rows: pa.Table, compared: Sequence[int]) -> list["_Row"]:
         layout, key = self._layout, self._layout.list_key_indexes()
         pairs = {index: layout.get_pair(rows, index) for index in compared}
-        values = zip(*(layout.comparers[at].spell_column(pairs[at]).to_pylist() for at in compared), strict=True)
-        named = {layout.comparers[at].name: layout.comparers[at].list_json_values(pairs[at]) for at in key}
+        values = zip(
+            *(layout.comparers[column].spell_column(pairs[column]).to_pylist() for column in compared), strict=True
+        )
+        named = {layout.comparers[name].name: layout.comparers[name].list_json_values(pairs[name]) for name in key}
         keys = (dict(zip(named, row, strict=True)) for row in zip(*named.values(), strict=True))
         return [*map(_Row, keys, values)]
 
@@ -264,7 +266,7 @@ class _Comparison:
                 pairs[name] = first, second
             elif first != second:
                 own, copied = (from_json(text[1:] or b"{}") for text in (first, second))
-                pairs |= {at: (spell_json(own.get(at)), spell_json(copied.get(at))) for at in own | copied}
+                pairs |= {name: (spell_json(own.get(name)), spell_json(copied.get(name))) for name in own | copied}
         return {name: (hash(first), hash(second)) for name, (first, second) in pairs.items() if first != second}
 
     def _add_difference(

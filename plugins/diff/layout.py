@@ -42,7 +42,10 @@ class RowLayout:
         for folded, field in (*given.items(), *stored.items()):
             if folded not in self._ignored:
                 names.setdefault(folded, field.name)
-        self.comparers = [self._build_comparer(name, given.get(at), stored.get(at)) for at, name in names.items()]
+        self.comparers = [
+            self._build_comparer(name, given.get(field_name), stored.get(field_name))
+            for field_name, name in names.items()
+        ]
         self.comparers.append(FieldComparer(OTHER_FIELDS, types.JSON, copy, self.substitutes))
         self._known = names.keys() | self._ignored
         self.key_count = len(key)
@@ -99,7 +102,7 @@ class RowLayout:
             columns += comparer.convert_column(values, is_source=is_source)
         rest: Any = pa.chunked_array([pa.nulls(len(records), pa.json_())])
         if others:
-            rest = [{at: row[at] for at in others if row.get(at) is not None} or None for row in records]
+            rest = [{name: row[name] for name in others if row.get(name) is not None} or None for row in records]
             rest = self._adapt_bson(rest, is_source=is_source, is_key=False)
         columns += self.comparers[-1].convert_column(rest, is_source=is_source)
         return pa.table(columns, names=[*map(str, range(len(columns)))])

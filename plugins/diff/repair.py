@@ -51,7 +51,8 @@ async def repair_rows(
     if not differences:
         return []
     written, deleted = (
-        [[*at.key.values()] for at in differences if (at.kind == "extra") == is_extra] for is_extra in (False, True)
+        [[*difference.key.values()] for difference in differences if (difference.kind == "extra") == is_extra]
+        for is_extra in (False, True)
     )
     records = await _select_records(_yield_batches([rows]), copy, context.key, written)
     repair = Repair(rows=records, deleted=deleted, selection=selection, digest=digest_rows(stored))

@@ -179,7 +179,11 @@ class Duckdb(Database):
         for sql, unique in await self._read_catalogue("indexes", "sql, is_unique", schema, name):
             if match := _INDEX_COLUMNS.search(sql):
                 indexed.append(([*map(spellings.get, re.findall(rf"\w+|{_NAME}", match[1]))], unique))
-        indexes = [TableIndex(tuple(at), unique, {*at} <= required) for at, unique in indexed if None not in at]
+        indexes = [
+            TableIndex(tuple(indexed_names), unique, {*indexed_names} <= required)
+            for indexed_names, unique in indexed
+            if None not in indexed_names
+        ]
         key = next((names for kind, names in constraints if kind == "PRIMARY KEY"), ())
         return TableSchema(columns=columns, key=tuple(key), indexes=indexes)
 
@@ -253,7 +257,9 @@ class Duckdb(Database):
         """Create an empty table with the columns, defaults, checks and unique keys of another, and with a change."""
         table = await self.describe_table(schema, name)
         assert table is not None
-        fields = {at: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for at, old in table.columns.items()}
+        fields = {
+            name: replace(old.field, native=(duckdb_types.SYSTEM, old.type)) for name, old in table.columns.items()
+        }
         fields |= {column.name: column for column in change.columns}
         rows = await self._read_catalogue("columns", "column_name, ' DEFAULT ' || column_default", schema, name)
         parts = [self.format_column(fields[column]) + (default or "") for column, default in rows]

@@ -281,7 +281,9 @@ def _merge_inserts(journal: Sequence[_Change]) -> Iterator[_Change]:
     """Join consecutive inserts into one table. A search for refused rows makes thousands of small ones."""
     import pyarrow as pa
 
-    for (statement, kinds), group in itertools.groupby(journal, lambda at: (at.statement, [*map(type, at.values)])):
+    for (statement, kinds), group in itertools.groupby(
+        journal, lambda queued: (queued.statement, [*map(type, queued.values)])
+    ):
         if kinds == [ArrowParameter] and statement.startswith("INSERT"):
             tables = [change.values[0].table for change in group]
             yield _Change(statement, [ArrowParameter(pa.concat_tables(tables).combine_chunks())])

@@ -97,7 +97,7 @@ def _choose_type(source: Type, *, nested: bool = False) -> tuple[Type, str]:
     if source.children:
         stored, parts = zip(*(_choose_type(child.type, nested=True) for child in source.children), strict=True)
         members = ", ".join(
-            '"{}" {}'.format(at.replace('"', '""'), part) for at, part in zip(names, parts, strict=True)
+            '"{}" {}'.format(child_name.replace('"', '""'), part) for child_name, part in zip(names, parts, strict=True)
         )
         declarations = {"list": f"{parts[0]}[]", "map": f"MAP({', '.join(parts)})", "struct": f"STRUCT({members})"}
         return Type(source.kind, children=tuple(map(Field, names, stored))), declarations[source.kind]

@@ -159,8 +159,8 @@ def _read_table(raw: pa.Buffer) -> pa.Table:
 def _is_compressed(metadata: pa.Buffer) -> bool:
     """Check whether `Message.header.compression` is set; see Message.fbs of Arrow. pyarrow has no limit for it."""
 
-    def read_number(form: str, at: int) -> int:
-        return int(struct.unpack_from(form, metadata, at)[0])
+    def read_number(form: str, index: int) -> int:
+        return int(struct.unpack_from(form, metadata, index)[0])
 
     def locate_field(table: int, index: int) -> int:
         offsets = table - read_number("<i", table)
@@ -176,7 +176,10 @@ def _is_compressed(metadata: pa.Buffer) -> bool:
 def _write_records(records: Sequence[Record]) -> bytes:
     try:
         return msgspec.msgpack.encode(
-            [{name: at if type(at) in _PLAIN else _pack_value(at) for name, at in row.items()} for row in records]
+            [
+                {name: value if type(value) in _PLAIN else _pack_value(value) for name, value in row.items()}
+                for row in records
+            ]
         )
     except (OverflowError, UnicodeEncodeError, TypeError, RecursionError):
         return msgspec.msgpack.encode(list(map(_pack_record, records)))

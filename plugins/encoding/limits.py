@@ -26,15 +26,15 @@ _LENGTHS = {first + index: 1 << index for first in (0xC4, 0xC7, 0xD9) for index 
 
 def count_packed_values(data: bytes | bytearray) -> int:
     """Count the values in MessagePack. Raises ValueError above `MAX_VALUES`."""
-    count = at = 0
-    while at < len(data) and count <= MAX_VALUES:
-        count, first = count + 1, data[at]
+    count = offset = 0
+    while offset < len(data) and count <= MAX_VALUES:
+        count, first = count + 1, data[offset]
         if width := _LENGTHS.get(first):
-            length, is_extension = int.from_bytes(data[at + 1 : at + 1 + width]), 0xC7 <= first <= 0xC9
-            at += 1 + width + is_extension + length
+            length, is_extension = int.from_bytes(data[offset + 1 : offset + 1 + width]), 0xC7 <= first <= 0xC9
+            offset += 1 + width + is_extension + length
             count += is_extension * length // 16  # JSON or BSON, which a sink may decode
         else:
-            at += _STEPS.get(first, 1)
+            offset += _STEPS.get(first, 1)
     return check_value_count(count)
 
 

@@ -152,13 +152,13 @@ class NestedEndpoints:
             return
         last, skip = above.get("last"), above.get("skip", 0)
         async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
-            async for page, outer, at, after in pages:
+            async for page, outer, page_state, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
                 first = parents.index(last) + 1 if last in parents else skip
                 last, skip = None, 0
                 for index, parent_values in enumerate(parents[first:], first + 1):
                     more = index < len(parents)
-                    yield parent_values, {**at, "skip": index, "last": parent_values} if more else after, {}
+                    yield parent_values, {**page_state, "skip": index, "last": parent_values} if more else after, {}
                 if first >= len(parents):
                     yield None, after, {}
 

@@ -137,29 +137,29 @@ class Paginator:
 
     def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""
-        count, at = len(items), state.get(self.kind, self._first)
+        count, number = len(items), state.get(self.kind, self._first)
         if not count:
             return [], None
         checksum = zlib.crc32(msgspec.json.encode([count, items[:CHECKSUM_RECORDS], items[-CHECKSUM_RECORDS:]]))
         if checksum == state.get("was"):
-            if count > 1 and at - self._first == (1 if self.kind == "page" else count):
+            if count > 1 and number - self._first == (1 if self.kind == "page" else count):
                 raise Permanent(
-                    f"{self.kind} {at} has the same records as the one before; check that the server knows the "
+                    f"{self.kind} {number} has the same records as the one before; check that the server knows the "
                     f"parameter with {{{self.kind}}}",
                     code="paging",
                 )
             return [], None
         if self.kind == "offset":
-            return items, {"offset": at + count, "was": checksum}
+            return items, {"offset": number + count, "was": checksum}
         full = state.get("full", 0)
         if "short" in state:
-            return [], {"page": at - 1, "seen": state["short"], "full": full}
+            return [], {"page": number - 1, "seen": state["short"], "full": full}
         taken = items[state.get("seen", 0) :]
         if self._more is not None or state.get("steady") or count == state.get("seen"):
-            return taken, {"page": at + 1, "steady": True, "was": checksum}
+            return taken, {"page": number + 1, "steady": True, "was": checksum}
         if count < full:
-            return taken, {"page": at + 1, "short": count, "full": full, "was": checksum}
-        return taken, {"page": at + 1, "full": count, "was": checksum}
+            return taken, {"page": number + 1, "short": count, "full": full, "was": checksum}
+        return taken, {"page": number + 1, "full": count, "was": checksum}
 
     def _check_last_number(self, state: PageState, response: HttpResponse, count: int) -> None:
         """Raise Permanent if a page is empty or repeats the one before, but says that there is more.

@@ -100,13 +100,13 @@ def render_url(template: str, values: TemplateValues) -> str:
 
 
 def _render_text(template: str, values: TemplateValues, escape: Callable[[str], str]) -> str | None:
-    parts, at = [], 0
+    parts, offset = [], 0
     for match in _PLACEHOLDER.finditer(template):
         if (value := _format_value(match, values)) is None:
             return None
-        parts += [template[at : match.start()], escape(to_text(value))]
-        at = match.end()
-    return "".join([*parts, template[at:]])
+        parts += [template[offset : match.start()], escape(to_text(value))]
+        offset = match.end()
+    return "".join([*parts, template[offset:]])
 
 
 def _format_value(match: re.Match[str], values: TemplateValues) -> Any:

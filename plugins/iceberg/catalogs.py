@@ -120,7 +120,9 @@ class FolderCatalog(Catalog):
         if max(versions) - number > KEPT_METADATA_FILES:  # the name may have been free because it was deleted
             raise Retryable(f"{self.label}: the table has changed many times during a commit", code="conflict")
         store.replace_file(_HINT, b"%d" % max(versions))
-        store.remove_files(f"metadata/{name}" for at, name in versions.items() if at < number - KEPT_METADATA_FILES)
+        store.remove_files(
+            f"metadata/{name}" for version, name in versions.items() if version < number - KEPT_METADATA_FILES
+        )
         return True
 
     def _build_catalog_error(self) -> Permanent:
@@ -159,8 +161,8 @@ class SqlCatalog(Catalog):
         metadata = _apply_updates(base, updates)
         if not self._replace_metadata(base.location, metadata):
             return False
-        forgotten = {at.metadata_file for at in base.metadata.metadata_log}
-        forgotten -= {at.metadata_file for at in metadata.metadata_log}
+        forgotten = {entry.metadata_file for entry in base.metadata.metadata_log}
+        forgotten -= {entry.metadata_file for entry in metadata.metadata_log}
         self.files.store.remove_files(map(self.files.to_name, forgotten))
         return True
 
@@ -273,7 +275,7 @@ class RestCatalog(Catalog):
         body = {
             "identifier": {"namespace": self._namespace, "name": self._name},
             "requirements": requirements,
-            "updates": [at.model_dump(mode="json") for at in updates],
+            "updates": [update.model_dump(mode="json") for update in updates],
         }
         return self._send("POST", self._table, body, accepted=409).status != 409
 

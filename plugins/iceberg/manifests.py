@@ -48,8 +48,9 @@ class Manifests:
 
     def read_manifests(self, snapshot: snapshots.Snapshot | None) -> list[Manifest]:
         cache = {
-            at.manifest_path: self._cache.get(at.manifest_path) or Manifest(at, at.fetch_manifest_entry(self._files))
-            for at in (self.list_manifests(snapshot) if snapshot else ())
+            manifest.manifest_path: self._cache.get(manifest.manifest_path)
+            or Manifest(manifest, manifest.fetch_manifest_entry(self._files))
+            for manifest in (self.list_manifests(snapshot) if snapshot else ())
         }
         self._cache = cache
         return list(cache.values())
@@ -98,8 +99,10 @@ class Manifests:
     ) -> tuple[list[ManifestFile], list[ManifestEntry]]:
         """Return the manifests that stay, and the entries of those that must be written again."""
         manifests, kept, moved = self.read_manifests(parent), [], []
-        merges = sum(at.file.manifest_length < SMALL_MANIFEST_BYTES for at in manifests) > MAX_SMALL_MANIFESTS
-        data = [at for at in manifests if at.file.content == iceberg.ManifestContent.DATA]
+        merges = (
+            sum(manifest.file.manifest_length < SMALL_MANIFEST_BYTES for manifest in manifests) > MAX_SMALL_MANIFESTS
+        )
+        data = [manifest for manifest in manifests if manifest.file.content == iceberg.ManifestContent.DATA]
         for file, entries in data:
             gone = [self._files.to_name(entry.data_file.file_path) in removed for entry in entries]
             if entries and not any(gone) and not (merges and file.manifest_length < SMALL_MANIFEST_BYTES):
@@ -115,28 +118,30 @@ class Manifests:
                 )
                 for entry, is_gone in zip(entries, gone, strict=True)
             ]
-        if len(removed) < sum(len(at.entries) for at in data):  # the deletes of another engine may still apply
-            kept += [at.file for at in manifests if at.file.content != iceberg.ManifestContent.DATA]
+        if len(removed) < sum(
+            len(manifest.entries) for manifest in data
+        ):  # the deletes of another engine may still apply
+            kept += [manifest.file for manifest in manifests if manifest.file.content != iceberg.ManifestContent.DATA]
         return kept, moved
 
     def _build_entry(self, metadata: TableMetadata, file: DataFile, snapshot_id: int) -> ManifestEntry:
         schema, spec = metadata.schema(), metadata.spec()
         values = zip(spec.fields, schemas.describe_spec(spec, schema), strict=True)
-        bounded: list[Any] = [(at, file.bounds[at.name]) for at in schema.fields if at.name in file.bounds]
-        bounded = [(at, bounds) for at, bounds in bounded if str(at.field_type) in _INTEGER_TYPES]
+        bounded: list[Any] = [(field, file.bounds[field.name]) for field in schema.fields if field.name in file.bounds]
+        bounded = [(field, bounds) for field, bounds in bounded if str(field.field_type) in _INTEGER_TYPES]
         data_file = iceberg.DataFile.from_args(
             content=iceberg.DataFileContent.DATA,
             file_path=f"{self._files.location}/{file.name}",
             file_format=iceberg.FileFormat.PARQUET,
             partition=Record(
-                *(schemas.encode_partition_value(at, schema, file.partition[name]) for at, name in values)
+                *(schemas.encode_partition_value(field, schema, file.partition[name]) for field, name in values)
             ),
             record_count=file.rows,
             file_size_in_bytes=file.size,
-            value_counts={at.field_id: file.rows for at, _ in bounded},
-            lower_bounds={at.field_id: to_bytes(at.field_type, bounds[0]) for at, bounds in bounded},
-            upper_bounds={at.field_id: to_bytes(at.field_type, bounds[1]) for at, bounds in bounded},
-            null_value_counts={at.field_id: bounds[2] for at, bounds in bounded},
+            value_counts={field.field_id: file.rows for field, _ in bounded},
+            lower_bounds={field.field_id: to_bytes(field.field_type, bounds[0]) for field, bounds in bounded},
+            upper_bounds={field.field_id: to_bytes(field.field_type, bounds[1]) for field, bounds in bounded},
+            null_value_counts={field.field_id: bounds[2] for field, bounds in bounded},
         )
         data_file.spec_id = spec.spec_id
         return ManifestEntry.from_args(status=ManifestEntryStatus.ADDED, snapshot_id=snapshot_id, data_file=data_file)
@@ -153,21 +158,27 @@ class Manifests:
 
     def list_own_files(self, owners: Sequence[snapshots.Snapshot], others: Iterable[snapshots.Snapshot]) -> list[str]:
         """List the URLs of the data files, manifests and manifest lists that some snapshots have, and others lack."""
-        needed = {at.manifest_path: at for snapshot in others for at in self.list_manifests(snapshot)}
-        own = {at.manifest_path: at for snapshot in owners for at in self.list_manifests(snapshot)}
+        needed = {manifest.manifest_path: manifest for snapshot in others for manifest in self.list_manifests(snapshot)}
+        own = {manifest.manifest_path: manifest for snapshot in owners for manifest in self.list_manifests(snapshot)}
         unneeded = [manifest for path, manifest in own.items() if path not in needed]
         data = self._list_data_files(unneeded) - self._list_data_files(needed.values() if unneeded else ())
-        return [*data, *(at.manifest_path for at in unneeded), *(snapshot.manifest_list for snapshot in owners)]
+        return [
+            *data,
+            *(manifest.manifest_path for manifest in unneeded),
+            *(snapshot.manifest_list for snapshot in owners),
+        ]
 
     def _list_data_files(self, manifests: Iterable[ManifestFile]) -> set[str]:
-        return {entry.data_file.file_path for at in manifests for entry in at.fetch_manifest_entry(self._files)}
+        return {
+            entry.data_file.file_path for manifest in manifests for entry in manifest.fetch_manifest_entry(self._files)
+        }
 
 
 def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> list[DataFile]:
     """Describe the data files for the base. A file with an earlier partitioning has no partition."""
     schema, spec = metadata.schema(), metadata.spec()
     fields = list(zip(schemas.describe_spec(spec, schema), spec.fields, strict=True))
-    integers = [(at.name, at.field_id) for at in schema.fields if str(at.field_type) in _INTEGER_TYPES]
+    integers = [(field.name, field.field_id) for field in schema.fields if str(field.field_type) in _INTEGER_TYPES]
     files = []
     for name, task in tasks.items():
         file = task.file
@@ -177,9 +188,9 @@ def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> l
         }
         low, high, nulls = file.lower_bounds or {}, file.upper_bounds or {}, file.null_value_counts or {}
         bounds = {
-            column: (_decode_integer(low[at]), _decode_integer(high[at]), nulls[at])
-            for column, at in integers
-            if at in low and at in high and at in nulls
+            column: (_decode_integer(low[field]), _decode_integer(high[field]), nulls[field])
+            for column, field in integers
+            if field in low and field in high and field in nulls
         }
         files.append(DataFile(name, file.record_count, file.file_size_in_bytes, partition, bounds))
     return files

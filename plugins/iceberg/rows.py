@@ -28,7 +28,9 @@ def read_rows(
     if task.file.file_format != "PARQUET":
         raise Permanent(f"{path} is not a Parquet file; rewrite the table with Parquet files", code="table")
     positions = (_read_deletes(files, file).get(path) for file in task.delete_files)
-    deleted = pa.chunked_array([chunk for at in positions if at for chunk in at.chunks], pa.int64()).combine_chunks()
+    deleted = pa.chunked_array(
+        [chunk for deleted_rows in positions if deleted_rows for chunk in deleted_rows.chunks], pa.int64()
+    ).combine_chunks()
     with files.store.open_file(files.to_name(path)) as stream, open_part(stream) as file:
         matched = _match_fields(file.schema_arrow, metadata.schema().fields, mapping)
         matched = {name: field for name, field in matched.items() if names is None or field.name in names}
@@ -51,8 +53,8 @@ def _match_fields(
     """Return the field of the table for each name in a file. Fields that were dropped are left out."""
     by_id = {field.field_id: field for field in fields}
     by_name = {field.name: field for field in fields}
-    by_name |= {name: by_id[at.field_id] for at in mapping if at.field_id in by_id for name in at.names}
-    ids = {at.name: (at.metadata or {}).get(FIELD_ID) for at in stored}
+    by_name |= {name: by_id[field.field_id] for field in mapping if field.field_id in by_id for name in field.names}
+    ids = {field.name: (field.metadata or {}).get(FIELD_ID) for field in stored}
     matched = {name: by_id.get(int(number)) if number else by_name.get(name) for name, number in ids.items()}
     return {name: field for name, field in matched.items() if field is not None}
 
@@ -62,7 +64,7 @@ def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Seque
     if wanted.is_primitive:
         is_uuid = isinstance(wanted, iceberg.UUIDType) and values.type == pa.binary(16)
         return pa.ExtensionArray.from_storage(pa.uuid(), values) if is_uuid else values
-    mapping, mask = next((at.fields for at in siblings if name in at.names), []), values.is_null()
+    mapping, mask = next((sibling.fields for sibling in siblings if name in sibling.names), []), values.is_null()
     if isinstance(wanted, iceberg.MapType):
         keys = _rename_parts(values.keys, wanted.key_type, mapping, "key")
         items = _rename_parts(values.items, wanted.value_type, mapping, "value")
@@ -72,9 +74,9 @@ def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Seque
         return type(values).from_arrays(values.offsets, items, mask=mask)
     assert isinstance(wanted, iceberg.StructType)
     matched = _match_fields(values.type, wanted.fields, mapping).items()
-    parts = {at.name: _rename_parts(values.field(own), at.field_type, mapping, own) for own, at in matched}
-    children = [parts.get(at.name, pa.nulls(len(values))) for at in wanted.fields]
-    return pa.StructArray.from_arrays(children, [at.name for at in wanted.fields], mask=mask)
+    parts = {child.name: _rename_parts(values.field(own), child.field_type, mapping, own) for own, child in matched}
+    children = [parts.get(child.name, pa.nulls(len(values))) for child in wanted.fields]
+    return pa.StructArray.from_arrays(children, [child.name for child in wanted.fields], mask=mask)
 
 
 def _list_constants(
@@ -82,11 +84,11 @@ def _list_constants(
 ) -> dict[str, pa.Scalar]:
     """Return the values of the columns that a file lacks: that of its partition, or else the initial default."""
     spec, known = metadata.specs()[task.file.spec_id], {field.field_id for field in present}
-    identities = ((n, at) for n, at in enumerate(spec.fields) if str(at.transform) == "identity")
-    partition = {at.source_id: task.file.partition[n] for n, at in identities}
-    values = ((at, partition.get(at.field_id, at.initial_default)) for at in metadata.schema().fields)
+    identities = ((n, field) for n, field in enumerate(spec.fields) if str(field.transform) == "identity")
+    partition = {field.source_id: task.file.partition[n] for n, field in identities}
+    values = ((field, partition.get(field.field_id, field.initial_default)) for field in metadata.schema().fields)
     return {
-        at.name: pa.scalar(value, schema_to_pyarrow(at.field_type))
-        for at, value in values
-        if value is not None and at.field_id not in known
+        field.name: pa.scalar(value, schema_to_pyarrow(field.field_type))
+        for field, value in values
+        if value is not None and field.field_id not in known
     }

@@ -43,14 +43,16 @@ _EPOCH = dt.date(1970, 1, 1)
 
 def from_iceberg_schema(schema: IcebergSchema) -> Schema:
     """Return the columns, with the identifier fields as key."""
-    fields = tuple(Field(at.name, _from_iceberg_type(at.field_type), not at.required) for at in schema.fields)
-    return Schema(fields, tuple(schema.find_column_name(at) or "" for at in schema.identifier_field_ids))
+    fields = tuple(
+        Field(field.name, _from_iceberg_type(field.field_type), not field.required) for field in schema.fields
+    )
+    return Schema(fields, tuple(schema.find_column_name(field_id) or "" for field_id in schema.identifier_field_ids))
 
 
 def _from_iceberg_type(stored: iceberg.IcebergType) -> Type:
     match stored:
         case iceberg.StructType():
-            children = tuple(Field(at.name, _from_iceberg_type(at.field_type)) for at in stored.fields)
+            children = tuple(Field(child.name, _from_iceberg_type(child.field_type)) for child in stored.fields)
             return Type("struct", children=children)
         case iceberg.ListType():
             return types.build_list_type(_from_iceberg_type(stored.element_type))
@@ -75,7 +77,7 @@ def to_iceberg_schema(schema: Schema, metadata: TableMetadata | None) -> Iceberg
 
 def _build_field(field: Field, parent: object, next_id: Callable[[], int]) -> iceberg.NestedField:
     siblings = parent.fields if isinstance(parent, iceberg.StructType) else ()
-    old = next((at for at in siblings if at.name == field.name), None)
+    old = next((sibling for sibling in siblings if sibling.name == field.name), None)
     field_id, stored = old.field_id if old else next_id(), _build_type(field.type, old and old.field_type, next_id)
     return iceberg.NestedField(field_id, field.name, stored, required=not field.nullable, doc=old.doc if old else None)
 
@@ -121,13 +123,13 @@ def _add_field_id(field: pa.Field, stored: iceberg.NestedField) -> pa.Field:
 
 def describe_spec(spec: PartitionSpec, schema: IcebergSchema) -> list[str]:
     """Spell the fields of a partition spec as the option `partition` does. Another transform gives "id:bucket[4]"."""
-    entries = (f"{schema.find_column_name(at.source_id)}:{at.transform}" for at in spec.fields)
+    entries = (f"{schema.find_column_name(field.source_id)}:{field.transform}" for field in spec.fields)
     return [entry.removesuffix(":identity") for entry in entries]
 
 
 def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequence[PartitionSpec]) -> PartitionSpec:
     """Build the partition spec that follows the earlier ones of a table, or return an equal one of them."""
-    known = {(at.source_id, str(at.transform)): at.field_id for spec in earlier for at in spec.fields}
+    known = {(field.source_id, str(field.transform)): field.field_id for spec in earlier for field in spec.fields}
     counter, fields = itertools.count(max(known.values(), default=999) + 1), []
     for entry in partition:
         name, unit = split_time_unit(entry)

@@ -56,7 +56,9 @@ class TableVersions:
         metadata, snapshot = version.metadata, version.metadata.current_snapshot()
         if number is not None:
             wanted, schema_id = divmod(number, _SCHEMA_IDS)
-            snapshot = next((at for at in metadata.snapshots if _number_snapshot(at) == wanted), None)
+            snapshot = next(
+                (candidate for candidate in metadata.snapshots if _number_snapshot(candidate) == wanted), None
+            )
             if (wanted and snapshot is None) or metadata.schema_by_id(schema_id) is None:
                 problem = f"{self._location}: the snapshot that this run reads has expired"
                 raise Permanent(f"{problem}; start a new run, and keep snapshots for longer", code="source-changed")
@@ -135,8 +137,12 @@ class TableVersions:
         # A proxy may have sent the request twice, so that only the second one was refused.
         if (now := self._catalog.load()) and now.metadata.snapshot_by_id(snapshot.snapshot_id):
             return True
-        own = [at for at in self._manifests.list_manifests(snapshot) if at.added_snapshot_id == snapshot.snapshot_id]
-        self._delete_files([*(at.manifest_path for at in own), snapshot.manifest_list])
+        own = [
+            manifest
+            for manifest in self._manifests.list_manifests(snapshot)
+            if manifest.added_snapshot_id == snapshot.snapshot_id
+        ]
+        self._delete_files([*(manifest.manifest_path for manifest in own), snapshot.manifest_list])
         return False
 
     def _create_table(self, change: TableCommit) -> Version | None:
@@ -160,20 +166,20 @@ class TableVersions:
         if version is None or version.metadata.properties.get("gc.enabled", "").lower() == "false":
             return
         metadata, now = version.metadata, time.time()
-        by_id, line = {at.snapshot_id: at for at in metadata.snapshots}, list[snapshots.Snapshot]()
+        by_id, line = {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}, list[snapshots.Snapshot]()
         while ancestor := by_id.pop((line[-1].parent_snapshot_id if line else metadata.current_snapshot_id) or 0, None):
             line.append(ancestor)
         limits = itertools.chain([seconds] * (MAX_SNAPSHOTS - 1), itertools.repeat(min(seconds, MIN_RETENTION_SECONDS)))
-        ages = zip((now - at.timestamp_ms / 1000 for at in line), limits, strict=False)
+        ages = zip((now - snapshot.timestamp_ms / 1000 for snapshot in line), limits, strict=False)
         count = next((index + 1 for index, (age, limit) in enumerate(ages) if age >= limit), len(line))
         named = {ref.snapshot_id for ref in metadata.refs.values()}
-        if not (expired := [at for at in line[count:] if at.snapshot_id not in named]):
+        if not (expired := [snapshot for snapshot in line[count:] if snapshot.snapshot_id not in named]):
             return
         # A file that the oldest remaining ancestor lacks does not come back, except through a named snapshot.
-        others = [line[count - 1], *by_id.values(), *(at for at in line if at.snapshot_id in named)]
+        others = [line[count - 1], *by_id.values(), *(snapshot for snapshot in line if snapshot.snapshot_id in named)]
         with contextlib.suppress(FileNotFoundError):  # another writer has expired them
             files = self._manifests.list_own_files(expired, others)
-            removal = update.RemoveSnapshotsUpdate(snapshot_ids=[at.snapshot_id for at in expired])
+            removal = update.RemoveSnapshotsUpdate(snapshot_ids=[snapshot.snapshot_id for snapshot in expired])
             if self._catalog.commit(version, [removal]):
                 self._delete_files(files)
 
@@ -191,7 +197,7 @@ def _select_schema(metadata: TableMetadata, schema_id: int) -> TableMetadata:
     if schema_id == metadata.current_schema_id:
         return metadata
     spec = schemas.build_spec((), metadata.schema(), metadata.partition_specs)
-    specs = [spec, *(at for at in metadata.partition_specs if at.spec_id != spec.spec_id)]
+    specs = [spec, *(other for other in metadata.partition_specs if other.spec_id != spec.spec_id)]
     changes = {"current_schema_id": schema_id, "partition_specs": specs, "default_spec_id": spec.spec_id}
     return metadata.model_copy(update=changes)
 
@@ -201,10 +207,10 @@ def _build_layout_updates(old: TableMetadata, change: TableCommit) -> list[Any]:
     updates: list[Any] = []
     schema = schemas.to_iceberg_schema(change.schema, old)
     if schema != old.schema():
-        if known := next((at for at in old.schemas if at == schema), None):
+        if known := next((stored for stored in old.schemas if stored == schema), None):
             updates.append(update.SetCurrentSchemaUpdate(schema_id=known.schema_id))
         else:
-            schema = schema.model_copy(update={"schema_id": max(at.schema_id for at in old.schemas) + 1})
+            schema = schema.model_copy(update={"schema_id": max(stored.schema_id for stored in old.schemas) + 1})
             updates += [update.AddSchemaUpdate(schema=schema), update.SetCurrentSchemaUpdate(schema_id=-1)]
     kept = list(change.partition) == schemas.describe_spec(old.spec(), schema)
     spec = old.spec() if kept else schemas.build_spec(change.partition, schema, old.partition_specs)

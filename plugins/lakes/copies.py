@@ -83,7 +83,7 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, writte
     buffer = RowBuffer(table, snapshot, stored, partition, is_mirror=copy.changes)
     deleted = Batch("", [dict(zip(copy.key, key, strict=True)) for key in repair.deleted], None, None)
     try:
-        for batch in (at for at in (deleted, repair.rows) if at.records):
+        for batch in (part for part in (deleted, repair.rows) if part.records):
             buffer.add_rows(*buffer.convert_batch(batch, is_delete=batch is deleted))
     except RecordsRefused as error:
         raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
@@ -111,4 +111,4 @@ def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, ke
         outdated.update(pc.indices_nonzero(pc.greater(versions, rows[field]).combine_chunks()).to_pylist())
     if outdated:
         reason = f"the table has a newer version of this record, by {field}"
-        raise RecordsRefused([RecordError(batch.records[at], reason, code="outdated") for at in sorted(outdated)])
+        raise RecordsRefused([RecordError(batch.records[index], reason, code="outdated") for index in sorted(outdated)])

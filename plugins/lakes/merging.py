@@ -178,7 +178,7 @@ class TableEdit:
                 self._replace_files([file], self._read_rows(file))
             self._widen_other_files()
         while files:
-            end = next((at for at, file in enumerate(files) if file.kind == "truncation"), len(files))
+            end = next((index for index, file in enumerate(files) if file.kind == "truncation"), len(files))
             described = ((file.kind, self._describe_staged(file)) for file in files[:end])
             for group in _group_items(described, lambda item: item[1].rows, MAX_KEYS):
                 earlier = [*(self._stored if pending.replaces else self._files).values()]
@@ -201,7 +201,7 @@ class TableEdit:
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
         file, schema = describe_file(self._table.store, staged.name, staged.partition)
-        if staged.kind == "rows" and not all(_is_same_field(at, self._arrow.field(at.name)) for at in schema):
+        if staged.kind == "rows" and not all(_is_same_field(field, self._arrow.field(field.name)) for field in schema):
             del self._files[(file := self._replace_files([file], self._read_rows(file))).name]
         return file
 
@@ -263,14 +263,16 @@ class TableEdit:
         columns = list(dict.fromkeys([*key, *({CHANGED_AT} & {*self._arrow.names})]))
         tables = {file.name: self._read_columns(file, columns) for _, file in group}
         changes = {
-            kind: _LastChanges([(n, tables[at.name]) for n, (own, at) in enumerate(group) if own == kind], key)
+            kind: _LastChanges([(n, tables[file.name]) for n, (own, file) in enumerate(group) if own == kind], key)
             for kind in {kind for kind, _ in group}
         }
         firsts = pa.chunked_array([chunk for table in tables.values() for chunk in table[key[0]].chunks])
-        candidates = [at for at in self._files.values() if at.name in added or _may_contain(at, key[0], firsts)]
+        candidates = [file for file in self._files.values() if file.name in added or _may_contain(file, key[0], firsts)]
         for files in _group_items(candidates, lambda file: file.rows, MAX_KEYS):
-            parts = [tables[at.name].select(key) if at.name in added else self._read_columns(at, key) for at in files]
-            numbers = [pa.repeat(added.get(at.name, -1), len(part)) for at, part in zip(files, parts, strict=True)]
+            parts = [
+                tables[file.name].select(key) if file.name in added else self._read_columns(file, key) for file in files
+            ]
+            numbers = [pa.repeat(added.get(file.name, -1), len(part)) for file, part in zip(files, parts, strict=True)]
             keys, start = encode_keys(pa.concat_tables(parts), key), 0
             later = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
             nothing = pa.repeat(False, len(keys)), pa.nulls(len(keys))
@@ -311,7 +313,9 @@ class TableEdit:
         if self._on_delete == "delete":
             self._files = {}
         for file in list(self._files.values()):
-            self._replace_files([file], (self._mark_rows(at, pa.repeat(True, len(at))) for at in self._read_rows(file)))
+            self._replace_files(
+                [file], (self._mark_rows(rows, pa.repeat(True, len(rows))) for rows in self._read_rows(file))
+            )
 
     def _remove_equal_rows(self, deletes: Sequence[DataFile]) -> None:
         """In a table without a key, remove one row for each deleted one."""
@@ -325,7 +329,9 @@ class TableEdit:
             return is_wanted
 
         for file in list(self._files.values()) if wanted else ():
-            gone = [take_row(at) for rows in self._read_rows(file) for at in encode_keys(rows, names).to_pylist()]
+            gone = [
+                take_row(encoded) for rows in self._read_rows(file) for encoded in encode_keys(rows, names).to_pylist()
+            ]
             flags = pa.array(gone, pa.bool_())
             self._change_rows(file, pa.table({"old": flags, "gone": flags}))
         if wanted.total():

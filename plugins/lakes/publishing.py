@@ -158,7 +158,9 @@ class TablePublisher:
                 remedy = f"restore it, or run `{table.context.refresh_command}`"
                 raise Permanent(f"{table.options.path}: {error}; {remedy}", code="sink-lost") from None
             if commit_edit(table, snapshot, edit, change := edit.build_commit(commit.marker)):
-                table.store.remove_files({at.name for at in commit.staged.files} - {at.name for at in change.added})
+                table.store.remove_files(
+                    {file.name for file in commit.staged.files} - {file.name for file in change.added}
+                )
             else:
                 time.sleep(random.uniform(0, 0.05 * attempt))
         raise Retryable(f"{table.options.path}: other writers keep changing the table", code="conflict")
@@ -213,12 +215,18 @@ class TablePublisher:
         run_folder = self.folder.locate_run(run.generation, run.run)
         states = [self.folder.open_shard(run_folder, shard).read() for shard in shards]
         is_first = state.published != (run.generation, run.run)
-        if is_first and not all(at.run for at in states) and sum(at.records for at in states) < run.records:
+        if (
+            is_first
+            and not all(shard_state.run for shard_state in states)
+            and sum(shard_state.records for shard_state in states) < run.records
+        ):
             remedy = "restore the folder and retry, or submit the task again"
             raise Retryable(f"records that this run committed are missing; {remedy}", code="sink-lost")
         commits = {}
-        for name in {name for at in states for name in at.tables} | ({""} & {*state.tables} if replaces else set()):
-            staged = join_staged(at.tables[name] for at in states if name in at.tables)
+        for name in {name for shard_state in states for name in shard_state.tables} | (
+            {""} & {*state.tables} if replaces else set()
+        ):
+            staged = join_staged(shard_state.tables[name] for shard_state in states if name in shard_state.tables)
             on_delete: OnDelete = (
                 choose_on_delete(self.get_table(name).options.on_delete, changes=False)
                 if staged.key or run.key

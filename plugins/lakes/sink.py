@@ -181,7 +181,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
                 known, partition = stored.index_fields(), staged.partition
                 fields = parse_columns(staged.columns).schema.fields
-                stored = Schema(tuple(replace(known.get(at.name, at), type=at.type) for at in fields))
+                stored = Schema(tuple(replace(known.get(field.name, field), type=field.type) for field in fields))
             key = batch.schema.key if self._is_mirror else shard.key
             stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
             self._buffers[name, load] = RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
@@ -229,7 +229,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             await self._run(refuse_outdated_rows, table, batch, rows, key, version_field)
         buffer.add_rows(rows, deletes)
         self._records += len(batch.records)
-        if sum(at.buffered_bytes for at in self._buffers.values()) > MAX_BUFFERED_BYTES:
+        if sum(other.buffered_bytes for other in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
 
@@ -272,7 +272,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             return replace(moved, generation=shard.generation, run=shard.run)
 
         def add_files(old: ShardState) -> ShardState:
-            new = {at: join_staged([old.tables.get(at, StagedRows()), rows]) for (at, _), rows in staged.items()}
+            new = {
+                table: join_staged([old.tables.get(table, StagedRows()), rows]) for (table, _), rows in staged.items()
+            }
             return replace(advance_shard(old), tables=old.tables | new)
 
         def add_changes(old: TaskState) -> TaskState:
@@ -307,7 +309,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         for (name, load), rows in staged.items():
             if load and loads.get(name) == load:
                 loaded[name] = join_staged([loaded[name], rows])
-            elif load and (rows.files or (name, load) in {(at, step.load) for at, step in actions}):
+            elif load and (rows.files or (name, load) in {(table, step.load) for table, step in actions}):
                 remedy = f"to start it again, run `{self.context.refresh_command}`"
                 raise Permanent(f"the load of {name or self.options.path} is lost; {remedy}", code="sink-behind")
             elif not load and (rows.files or name not in state.tables or self._starts_afresh(name)):
@@ -402,7 +404,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
         def verify_shard(shard: str) -> None:
             stored = (file := folder.open_shard(run_folder, shard)).read()
-            files = [(publisher.get_table(name), at.name) for name, rows in stored.tables.items() for at in rows.files]
+            files = [
+                (publisher.get_table(name), file.name) for name, rows in stored.tables.items() for file in rows.files
+            ]
             if all(table.store.has_file(name) for table, name in files) or folder.is_published(run_folder, shard):
                 positions[shard] = stored.position
             elif discard:
@@ -425,7 +429,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         added = (DELETED_AT, CHANGE, CHANGED_AT) if copy.changes else (DELETED_AT,)
         return replace(
             stored,
-            schema=Schema(tuple(at for at in (snapshot.schema.fields if snapshot else ()) if at.name not in added)),
+            schema=Schema(
+                tuple(field for field in (snapshot.schema.fields if snapshot else ()) if field.name not in added)
+            ),
             ignores_case=True,
             keeps_old_rows=stored.keeps_old_rows
             and (copy.mode == "append" or choose_on_delete(self.options.on_delete, changes=copy.changes) == "keep"),

@@ -67,11 +67,13 @@ class LakeSource(Source[OptionsT]):
             folders = await asyncio.to_thread(self._list_tables, store)
         pattern = re.compile("(.+)".join(map(re.escape, last.split(PLACEHOLDER))))
         paths = {match[1]: parent + folder for folder in folders if (match := pattern.fullmatch(folder))}
-        names = {unquote(re.sub(r"~(?=[0-9A-F]{2})", "%", label)): at for label, at in paths.items()}
+        names = {unquote(re.sub(r"~(?=[0-9A-F]{2})", "%", label)): location for label, location in paths.items()}
         return names if len(names) == len(paths) else paths
 
     def _list_tables(self, store: FileStore) -> list[str]:
-        return [at for at in store.list_folders() if self.table_class.metadata_folder in store.list_folders(at)]
+        return [
+            folder for folder in store.list_folders() if self.table_class.metadata_folder in store.list_folders(folder)
+        ]
 
     async def _load_table(self, stream: str, version: int | None = None) -> tuple[LakeTable[Any], Snapshot]:
         options, name = self.options, self.options.stream or stream

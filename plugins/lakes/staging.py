@@ -52,20 +52,30 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
     with store.open_file(name) as stream, open_part(stream) as file:
         footer, schema, bounds = file.metadata, file.schema_arrow, {}
         groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
-        ordered = {at.name for at in schema if pa.types.is_integer(at.type) or pa.types.is_temporal(at.type)}
+        ordered = {
+            field.name for field in schema if pa.types.is_integer(field.type) or pa.types.is_temporal(field.type)
+        }
         for index, column in enumerate(file.schema):
             if column.path == column.name and column.name in ordered:
                 limits = [group.column(index).statistics for group in groups]
                 if filled := [limit for limit in limits if limit.has_min_max]:
-                    low, high = min(at.min_raw for at in filled), max(at.max_raw for at in filled)
+                    low, high = (
+                        min(statistic.min_raw for statistic in filled),
+                        max(statistic.max_raw for statistic in filled),
+                    )
                     bounds[column.name] = low, high, sum(limit.null_count for limit in limits)
         return DataFile(name, footer.num_rows, stream.seek(0, 2), partition, bounds), schema
 
 
 def encode_keys(table: pa.Table, key: Sequence[str]) -> pa.ChunkedArray:
     """Return one value for each row. Two are equal if the rows agree in all columns of the key."""
-    columns = [at.cast(pa.binary(16)).cast(pa.binary()) if at.type == pa.uuid() else at for at in table.select(key)]
-    columns = [pc.add(at, pa.scalar(0, at.type)) if pa.types.is_floating(at.type) else at for at in columns]  # -0 is 0
+    columns = [
+        column.cast(pa.binary(16)).cast(pa.binary()) if column.type == pa.uuid() else column
+        for column in table.select(key)
+    ]
+    columns = [
+        pc.add(column, pa.scalar(0, column.type)) if pa.types.is_floating(column.type) else column for column in columns
+    ]  # -0 is 0
     if len(key) == 1 and not pa.types.is_nested(columns[0].type):
         return columns[0]
     parts = []
@@ -172,8 +182,13 @@ class RowBuffer:
         self._written.update(field.name.lower() for field in batch.schema.fields)
         table = evolution.cast_table(batch) if records else None
         if table is None:
-            columns = [(name, evolution.get_column(name), at) for name, at in evolution.convert_batch(batch).items()]
-            table = parquet_tables.build_table(records, [(replace(at, name=name), row) for name, at, row in columns])
+            columns = [
+                (name, evolution.get_column(name), column_values)
+                for name, column_values in evolution.convert_batch(batch).items()
+            ]
+            table = parquet_tables.build_table(
+                records, [(replace(field, name=name), row) for name, field, row in columns]
+            )
             if not columns:
                 _refuse_rows(batch, pa.repeat(True, len(records)), "it has no fields, and a table needs a column")
                 return pa.table({}), deletes
@@ -190,7 +205,9 @@ class RowBuffer:
             _refuse_rows(batch, nulls if name in key else pc.and_not(nulls, deletes), f"{name}: is null, but {reason}")
         for name, *path in self._snapshot.required_parts if self._snapshot else ():
             if name in table.column_names:
-                nulls = pa.array([_has_null(at, (*path,)) for at in arrow.list_json_values(table[name])], pa.bool_())
+                nulls = pa.array(
+                    [_has_null(value, (*path,)) for value in arrow.list_json_values(table[name])], pa.bool_()
+                )
                 _refuse_rows(batch, nulls, f"{name}: has a null inside, where its column is NOT NULL")
         for name, unit in self._list_partition_fields() if len(table) else ():
             if (column := self._evolution.schema.index_fields().get(name)) is None:
@@ -231,7 +248,7 @@ class RowBuffer:
         buffered, self._tables, self.buffered_bytes = self._tables, [], 0
         if not buffered:
             return
-        if not (columns := tuple(at for at in self._list_columns() if at.type != types.NULL)):
+        if not (columns := tuple(field for field in self._list_columns() if field.type != types.NULL)):
             raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
         schema = self._table.build_file_schema(self._snapshot, Schema(columns))
         rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])

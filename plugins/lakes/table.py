@@ -257,7 +257,7 @@ class LakeTable(ABC, Generic[OptionsT]):
         names = {child.name.lower() for child in source.children if "\0" not in child.name}
         if source.children and len(names) == len(source.children):
             children = tuple(Field(child.name, cls.choose_type(child.type)) for child in source.children)
-            children = tuple(Field(at.name, types.TEXT) if at.type == types.NULL else at for at in children)
+            children = tuple(Field(child.name, types.TEXT) if child.type == types.NULL else child for child in children)
             return Type(source.kind, children=children)
         if source.kind in _SIGNED_TYPES:
             return cls.choose_type(types.parse_type(_SIGNED_TYPES[source.kind]))
@@ -274,7 +274,7 @@ class LakeTable(ABC, Generic[OptionsT]):
         from collect_node.plugin.arrow import to_arrow_schema
 
         del snapshot
-        return to_arrow_schema(Schema(tuple(Field(at.name, at.type) for at in schema.fields)))
+        return to_arrow_schema(Schema(tuple(Field(field.name, field.type) for field in schema.fields)))
 
     @abstractmethod
     def load(self, version: int | None = None) -> Snapshot | None:
@@ -320,7 +320,10 @@ def list_required_parts(stored: Any, path: PartPath = ()) -> Iterator[PartPath]:
     parts: list[tuple[PartPath, Any, bool]] = []
     match stored:
         case {"fields": fields}:
-            parts = [((at["name"],), at["type"], at.get("required") or at.get("nullable") is False) for at in fields]
+            parts = [
+                ((field["name"],), field["type"], field.get("required") or field.get("nullable") is False)
+                for field in fields
+            ]
         case {"elementType": item, "containsNull": is_nullable}:
             parts = [((None,), item, not is_nullable)]
         case {"valueType": value, "valueContainsNull": is_nullable}:
@@ -360,5 +363,5 @@ def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = No
     from plugins.files.formats.parquet_tables import read_batches
 
     with _open_parquet(store, name) as file:
-        present = None if columns is None else [at for at in columns if at in file.schema_arrow.names]
+        present = None if columns is None else [name for name in columns if name in file.schema_arrow.names]
         yield from map(pa.table, read_batches(file, present))

@@ -143,7 +143,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
 
     async def discover(self) -> list[Stream]:
         with translate_mongo_errors(self.options):
-            return [await describe_collection(at) for at in await self._mongo.list_collections(views=False)]
+            return [await describe_collection(name) for name in await self._mongo.list_collections(views=False)]
 
     # ---- the log
 
@@ -213,7 +213,11 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """Convert pending events, if possible up to the end of a transaction. The last may have more to come."""
         pending = self._pending
         count = min(len(pending) - (not is_idle), self._decoder.max_events)
-        ends = (at for at in range(count, 0, -1) if at == len(pending) or pending[at].time != pending[at - 1].time)
+        ends = (
+            index
+            for index in range(count, 0, -1)
+            if index == len(pending) or pending[index].time != pending[index - 1].time
+        )
         taken = pending[: (end := next(ends, 0)) or count]
         if (changes := await self._decoder.decode_events(taken, self._followed)) is None:
             return await self._take_events(is_idle=is_idle)
@@ -313,7 +317,9 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
         (low, high, is_continued), data = part, b""
         count = min(context.batch_records, self._page_sizes.get(table, FIRST_BATCH_SIZE))
-        bounds = {name: {"_id": from_position(at)} for name, at in (("min", low), ("max", high)) if at is not None}
+        bounds = {
+            name: {"_id": from_position(bound)} for name, bound in (("min", low), ("max", high)) if bound is not None
+        }
         with translate_mongo_errors(self.options):
             async with open_session(await self._mongo.get_database(), self._log.get("time")) as (database, session):
                 cursor: Any = database[table].find_raw_batches(

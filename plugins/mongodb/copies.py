@@ -73,8 +73,12 @@ class CollectionCopy:
             if any(isinstance(value, dict | list) for key in keys for value in key):
                 return [{}]  # MongoDB compares the fields of objects in their order, which a key does not keep
             matches = [self._match_key(key, numbers=True) for key in keys]
-            return [{"$or": matches[at : at + KEYS_PER_QUERY]} for at in range(0, len(matches), KEYS_PER_QUERY)]
-        limits = {test: at for test, at in (("$gt", selection.above), ("$lte", selection.up_to)) if at is not None}
+            return [
+                {"$or": matches[start : start + KEYS_PER_QUERY]} for start in range(0, len(matches), KEYS_PER_QUERY)
+            ]
+        limits = {
+            test: bound for test, bound in (("$gt", selection.above), ("$lte", selection.up_to)) if bound is not None
+        }
         if not limits or max(map(abs, limits.values())) >= 2**63:
             return [{}]
         return [{self.key[0]: limits}, {self.key[0]: {"$not": {"$type": "number"}}}]
@@ -92,7 +96,8 @@ class CollectionCopy:
         for key in repair.deleted:
             stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)
             writes += [
-                UpdateOne(_match_whole(at), {"$set": mark}) if mark else DeleteOne(_match_whole(at)) for at in stored
+                UpdateOne(_match_whole(document), {"$set": mark}) if mark else DeleteOne(_match_whole(document))
+                for document in stored
             ]
         for record, data in zip(repair.rows.records, encoded, strict=True):
             new = RawBSONDocument(data, _RAW)

@@ -53,10 +53,14 @@ class LogEvent(NamedTuple):
 
 
 def parse_event(raw: Any) -> LogEvent:
-    at, name = raw["clusterTime"], raw.get("ns", {}).get("coll", "")
-    seconds = (raw["wallTime"] - _EPOCH).total_seconds() if "wallTime" in raw else at.time  # since version 6.0
+    cluster_time, name = raw["clusterTime"], raw.get("ns", {}).get("coll", "")
+    seconds = (
+        (raw["wallTime"] - _EPOCH).total_seconds() if "wallTime" in raw else cluster_time.time
+    )  # since version 6.0
     token = encode_token(raw["_id"])
-    return LogEvent(raw["operationType"], name, token, at.time << 32 | at.inc, seconds, len(raw.raw), raw)
+    return LogEvent(
+        raw["operationType"], name, token, cluster_time.time << 32 | cluster_time.inc, seconds, len(raw.raw), raw
+    )
 
 
 def encode_token(token: Any) -> str:
@@ -144,7 +148,7 @@ class EventDecoder:
             return None
         if groups and self.read_bytes < MAX_LOOKUP_BYTES // 4:
             self.max_events = min(MAX_EVENTS, 2 * self.max_events)
-        return [self._build_change(at, documents[n]) if n in documents else None for n, at in enumerate(events)]
+        return [self._build_change(event, documents[n]) if n in documents else None for n, event in enumerate(events)]
 
     def _build_change(self, event: LogEvent, document: Any) -> Change | None:
         """`document`: None if a later change replaces this one, or has deleted the document."""
@@ -155,8 +159,11 @@ class EventDecoder:
         data = bson.encode(document, codec_options=RAW_OPTIONS) if isinstance(document, dict) else bytes(document.raw)
         records, rejected = decode_records(data, self._context, self._plugin)
         for record in records:
-            at = _EPOCH + dt.timedelta(seconds=event.seconds)
-            record[CHANGE], record[CHANGED_AT] = CHANGE_KINDS[event.operation], f"{at.isoformat('T', 'milliseconds')}Z"
+            changed_at = _EPOCH + dt.timedelta(seconds=event.seconds)
+            record[CHANGE], record[CHANGED_AT] = (
+                CHANGE_KINDS[event.operation],
+                f"{changed_at.isoformat('T', 'milliseconds')}Z",
+            )
         return Change(event.collection, _SCHEMA, (records or rejected)[0])
 
     async def _read_updated(self, updates: dict[int, LogEvent]) -> dict[int, Any]:

@@ -313,7 +313,9 @@ class ChangeCollections:
                 mark |= {DELETED_AT: {"$ifNull": [f"${DELETED_AT}", "$$NOW"]}} if DELETED_AT in mark else {}
                 merge = {"$merge": {"into": hidden.name, "on": key, "whenMatched": "keepExisting"}}
                 keyed = (
-                    {SITE: self._site, f"_id.{SITE}": self._site} if self._site else {at: {"$ne": None} for at in key}
+                    {SITE: self._site, f"_id.{SITE}": self._site}
+                    if self._site
+                    else {name: {"$ne": None} for name in key}
                 )
                 await visible.aggregate([{"$match": keyed}, {"$set": mark}, *own_id, merge])
         leftovers = await self._database.list_collection_names(

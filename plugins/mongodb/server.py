@@ -54,8 +54,8 @@ async def describe_server(database: Database) -> ServerInfo:
 
 async def read_cluster_time(database: Database) -> int:
     """Return the time of the primary's last write, as a number."""
-    at = (await database.command("ping"))["operationTime"]
-    return int(at.time << 32 | at.inc)
+    cluster_time = (await database.command("ping"))["operationTime"]
+    return int(cluster_time.time << 32 | cluster_time.inc)
 
 
 async def require_same_history(database: Database, info: ServerInfo, position: ChangePosition, refresh: str) -> None:
@@ -64,11 +64,11 @@ async def require_same_history(database: Database, info: ServerInfo, position: C
     if any(position.origin.get(name, value) != value for name, value in info.identity.items()):
         raise Permanent(f"this is another replica set than the task has followed, {remedy}", code="source-changed")
     if position.log["event"] and info.identity:
-        oplog, at = database.client.local["oplog.rs"], Timestamp(*divmod(position.log["event"], 1 << 32))
+        oplog, timestamp = database.client.local["oplog.rs"], Timestamp(*divmod(position.log["event"], 1 << 32))
         with _skip_if_refused():
-            if not await oplog.find_one({"ts": at}, {"ts": 1}):
+            if not await oplog.find_one({"ts": timestamp}, {"ts": 1}):
                 first = await oplog.find_one({}, {"ts": 1})
-                if first and first["ts"] < at:
+                if first and first["ts"] < timestamp:
                     reason = "the server lacks a change that the task has read, as after a restore from a backup"
                     raise Permanent(f"{reason}, {remedy}", code="source-changed")
 

@@ -226,7 +226,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             if (changes := self._changes) is not None:
                 await changes.commit(
-                    lambda at: self._advance_checkpoint(expected, to.position, changes.count, session=at)
+                    lambda session: self._advance_checkpoint(expected, to.position, changes.count, session=session)
                 )
                 return
             if self._staging is not None:
@@ -266,10 +266,14 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
             is_shared = await verify.has_other_writer(collection.target, copy.task)
-        named = (choose_bson_field(Field(at, NULL), name) for at, name in self.options.types.items() if "." not in at)
+        named = (
+            choose_bson_field(Field(path, NULL), name) for path, name in self.options.types.items() if "." not in path
+        )
         return msgspec.structs.replace(
             stored,
-            schema=Schema(tuple(Field(at.name, Type("timestamp")) if at.type.kind == "date" else at for at in named)),
+            schema=Schema(
+                tuple(Field(field.name, Type("timestamp")) if field.type.kind == "date" else field for field in named)
+            ),
             system=NATIVE[0],
             seeks=seeks,
             added_fields=("_id",),
@@ -286,7 +290,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
         dropped = CHANGE_FIELDS if copy.changes else ()
-        records = [{at: value for at, value in row.items() if at not in dropped} for row in repair.rows.records]
+        records = [{name: value for name, value in row.items() if name not in dropped} for row in repair.rows.records]
         try:
             encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
         except RecordError as error:

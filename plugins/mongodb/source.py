@@ -290,12 +290,12 @@ async def read_pages(
         )
         async with cursor:
             async for data in cursor:
-                rest, at = rest + data, 0
-                while (page := _find_page_bounds(rest, at, max_records, size)).full:
+                rest, offset = rest + data, 0
+                while (page := _find_page_bounds(rest, offset, max_records, size)).full:
                     last = decode_native_document(rest[page.last : page.end])
-                    yield rest[at : page.end], last
-                    low, at = last["_id"], page.end
-                rest = rest[at:]
+                    yield rest[offset : page.end], last
+                    low, offset = last["_id"], page.end
+                rest = rest[offset:]
                 fitting = max(1, min(max_records, size * count // len(data)))
                 if cursor.alive and not count // 2 <= fitting <= count * 2:
                     wanted = fitting
@@ -314,18 +314,18 @@ class _PageBounds(NamedTuple):
 
 def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _PageBounds:
     """Find the end of the page that begins at `start`. It is full with `max_records` documents or `size` bytes."""
-    count, last, at = 0, start, start
+    count, last, offset = 0, start, start
     end = min(len(data), start + size)
-    while at < end and count < max_records:
-        last, at, count = at, at + read_document_size(data, at)[0], count + 1
-    return _PageBounds(last, at, full=count == max_records or at - start >= size)
+    while offset < end and count < max_records:
+        last, offset, count = offset, offset + read_document_size(data, offset)[0], count + 1
+    return _PageBounds(last, offset, full=count == max_records or offset - start >= size)
 
 
 def split_page(data: bytes) -> list[bytes]:
     """Return each of the concatenated documents."""
-    documents, at = [], 0
-    while at < len(data):
-        documents.append(data[at : (at := at + read_document_size(data, at)[0])])
+    documents, offset = [], 0
+    while offset < len(data):
+        documents.append(data[offset : (offset := offset + read_document_size(data, offset)[0])])
     return documents
 
 

@@ -84,14 +84,14 @@ def decode_documents(data: bytes, options: CodecOptions[Record] = JSON_OPTIONS) 
     """Decode concatenated BSON documents into records. Documents with text that is not UTF-8 are rejected."""
     with contextlib.suppress(bson.errors.InvalidBSON):
         return bson.decode_all(data, options), []
-    good, bad, at = list[Record](), list[Rejected](), 0
-    while at < len(data):
-        end = at + read_document_size(data, at)[0]
+    good, bad, offset = list[Record](), list[Rejected](), 0
+    while offset < len(data):
+        end = offset + read_document_size(data, offset)[0]
         try:
-            good.append(bson.decode(data[at:end], options))
+            good.append(bson.decode(data[offset:end], options))
         except bson.errors.InvalidBSON as error:
-            bad.append(Rejected(raw=bson.decode(data[at:end], _LENIENT), reason=str(error), code="encoding"))
-        at = end
+            bad.append(Rejected(raw=bson.decode(data[offset:end], _LENIENT), reason=str(error), code="encoding"))
+        offset = end
     return good, bad
 
 

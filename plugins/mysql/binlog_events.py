@@ -233,31 +233,34 @@ class EventParser:
         raise ValueError(f"an event has the unknown type {kind}")
 
     def _parse_rows(self, kind: int, time: int, data: bytes) -> Rows | OtherEvent:
-        table, flags, at = self._tables.get(data[_START : _START + 6]), data[_START + 6], _START + 8
+        table, flags, offset = self._tables.get(data[_START : _START + 6]), data[_START + 6], _START + 8
         if flags & _END_OF_STATEMENT:
             self._tables.clear()
         if kind in _ROWS_WITH_EXTRA_DATA:
-            at += data[at] | data[at + 1] << 8
+            offset += data[offset] | data[offset + 1] << 8
         if table is None:
-            if not data[at]:  # no columns: it only ends the statement
+            if not data[offset]:  # no columns: it only ends the statement
                 return OtherEvent(self.offset)
             raise ValueError("rows are not preceded by the description of their table")
-        body = data[at:]
+        body = data[offset:]
         if kind >= _FIRST_COMPRESSED_ROWS:
-            count, at = read_packed(body, 0)
-            at += (count + 7) // 8 * (2 if _ROW_KINDS[kind] == "update" else 1)
-            body = body[:at] + decompress_bytes(body[at:])
+            count, offset = read_packed(body, 0)
+            offset += (count + 7) // 8 * (2 if _ROW_KINDS[kind] == "update" else 1)
+            body = body[:offset] + decompress_bytes(body[offset:])
         checks = not flags & _NO_FOREIGN_KEY_CHECKS
         return Rows(self.offset, time, table, _ROW_KINDS[kind], body, kind == _PARTIAL_UPDATE, checks)
 
     def _parse_query(self, kind: int, time: int, data: bytes) -> Query:
         name_size, error_code, status_size = _QUERY.unpack_from(data, _START)
-        at = _START + _QUERY.size + (13 if kind == _LOAD_QUERY else 0) + status_size
-        sql_mode, collation = _parse_status(data[at - status_size : at])
-        text = data[at + name_size + 1 :]
+        offset = _START + _QUERY.size + (13 if kind == _LOAD_QUERY else 0) + status_size
+        sql_mode, collation = _parse_status(data[offset - status_size : offset])
+        text = data[offset + name_size + 1 :]
         text = decompress_bytes(text) if kind == _COMPRESSED_QUERY else text
         decoded = _decode_statement(text, self._charsets.get(collation, "utf8"))
-        database, is_temporary = data[at : at + name_size].decode(), HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC
+        database, is_temporary = (
+            data[offset : offset + name_size].decode(),
+            HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC,
+        )
         return Query(self.offset, time, database, decoded, error_code, sql_mode, bool(is_temporary))
 
     def _parse_mysql_gtid(self, _kind: int, time: int, data: bytes) -> Gtid:
@@ -268,17 +271,17 @@ class EventParser:
 
     def _parse_tagged_gtid(self, _kind: int, _time: int, data: bytes) -> Gtid:
         """After three numbers, each field follows its id: flags, UUID, number, tag, two counters, and the time."""
-        head, at = _read_varints(data, _START, 26)
-        tail, _ = _read_varints(data, at + head[25], 6)
-        tag = data[at : at + head[25]].decode()
+        head, offset = _read_varints(data, _START, 26)
+        tail, _ = _read_varints(data, offset + head[25], 6)
+        tag = data[offset : offset + head[25]].decode()
         parts = (_format_uuid(bytes(head[6:22])), tag, str(head[23] >> 1))
         return Gtid(self.offset, tail[5] / 1e6, ":".join(filter(None, parts)))
 
     def _parse_mariadb_gtid(self, _kind: int, time: int, data: bytes) -> Gtid:
         number, domain, flags = struct.unpack_from("<QIB", data, _START)
-        xid, at = "", _START + 13 + (8 if flags & _GROUP_COMMIT_ID else 0)
+        xid, offset = "", _START + 13 + (8 if flags & _GROUP_COMMIT_ID else 0)
         if flags & (_PREPARED_XA | _COMPLETED_XA):
-            xid = _format_xid(data[at + 6 :], *struct.unpack_from("<iBB", data, at))
+            xid = _format_xid(data[offset + 6 :], *struct.unpack_from("<iBB", data, offset))
         gtid = f"{domain}-{HEADER.unpack_from(data)[2]}-{number}"
         return Gtid(self.offset, time, gtid, not flags & _STANDALONE, xid)
 
@@ -289,25 +292,25 @@ class EventParser:
 
 def split_strings(data: bytes) -> Iterator[bytes]:
     """Yield strings that each follow their packed length."""
-    at = 0
-    while at < len(data):
-        size, at = read_packed(data, at)
-        yield data[at : (at := at + size)]
+    offset = 0
+    while offset < len(data):
+        size, offset = read_packed(data, offset)
+        yield data[offset : (offset := offset + size)]
 
 
 @functools.lru_cache(maxsize=4096)
 def _parse_table_map(data: bytes) -> TableMap:
-    database, at = data[1 : 1 + data[0]].decode(), data[0] + 2
-    size, at = read_packed(data, at)
-    table = data[at : at + size].decode()
-    count, at = read_packed(data, at + size + 1)
-    codes = data[at : at + count]
-    size, at = read_packed(data, at + count)
-    types = split_metadata(codes, data[at : at + size])
-    optional, at = {}, at + size + (count + 7) // 8
-    while at < len(data):
-        size, start = read_packed(data, at + 1)
-        optional[data[at]], at = data[start : start + size], start + size
+    database, offset = data[1 : 1 + data[0]].decode(), data[0] + 2
+    size, offset = read_packed(data, offset)
+    table = data[offset : offset + size].decode()
+    count, offset = read_packed(data, offset + size + 1)
+    codes = data[offset : offset + count]
+    size, offset = read_packed(data, offset + count)
+    types = split_metadata(codes, data[offset : offset + size])
+    optional, offset = {}, offset + size + (count + 7) // 8
+    while offset < len(data):
+        size, start = read_packed(data, offset + 1)
+        optional[data[offset]], offset = data[start : start + size], start + size
     return TableMap(database, table, types, optional)
 
 
@@ -315,11 +318,11 @@ def _decompress_payload(data: bytes) -> Iterator[bytes]:
     """Yield the events of a compressed transaction, without holding more than one."""
     import pyarrow as pa
 
-    fields, at = {}, _START
-    while data[at]:
-        size, start = read_packed(data, at + 1)
-        fields[data[at]], at = read_packed(data, start)[0], start + size
-    stream = pa.BufferReader(pa.py_buffer(data)[at + 1 :])
+    fields, offset = {}, _START
+    while data[offset]:
+        size, start = read_packed(data, offset + 1)
+        fields[data[offset]], offset = read_packed(data, start)[0], start + size
+    stream = pa.BufferReader(pa.py_buffer(data)[offset + 1 :])
     remaining = fields.get(3) or stream.size()
     if fields[2] == _ZSTD:
         stream = pa.CompressedInputStream(stream, "zstd")
@@ -331,13 +334,13 @@ def _decompress_payload(data: bytes) -> Iterator[bytes]:
 
 def _parse_status(status: bytes) -> tuple[int, int]:
     """Return the `sql_mode` of a statement and the collation of its client."""
-    sql_mode = at = 0
-    while at < len(status) and (status[at] in _STATUS_SIZES or status[at] == _CATALOG):
-        if status[at] == _SQL_MODE:
-            sql_mode = int.from_bytes(status[at + 1 : at + 9], "little")
-        at += 1 + (_STATUS_SIZES.get(status[at]) or 1 + status[at + 1])
-    has_charset = at < len(status) and status[at] == _CHARSET
-    return sql_mode, int.from_bytes(status[at + 1 : at + 3], "little") if has_charset else 0
+    sql_mode = offset = 0
+    while offset < len(status) and (status[offset] in _STATUS_SIZES or status[offset] == _CATALOG):
+        if status[offset] == _SQL_MODE:
+            sql_mode = int.from_bytes(status[offset + 1 : offset + 9], "little")
+        offset += 1 + (_STATUS_SIZES.get(status[offset]) or 1 + status[offset + 1])
+    has_charset = offset < len(status) and status[offset] == _CHARSET
+    return sql_mode, int.from_bytes(status[offset + 1 : offset + 3], "little") if has_charset else 0
 
 
 def _decode_statement(text: bytes, charset: str) -> str:
@@ -349,14 +352,14 @@ def _decode_statement(text: bytes, charset: str) -> str:
         return text.decode(errors="replace")
 
 
-def _read_varints(data: bytes, at: int, count: int) -> tuple[list[int], int]:
+def _read_varints(data: bytes, offset: int, count: int) -> tuple[list[int], int]:
     """Read numbers of MySQL's serialization library. The trailing ones of the first byte count the further bytes."""
     numbers = []
     for _ in range(count):
-        size = (data[at] ^ (data[at] + 1)).bit_length()
-        numbers.append(int.from_bytes(data[at : at + size], "little") >> min(size, 8))
-        at += size
-    return numbers, at
+        size = (data[offset] ^ (data[offset] + 1)).bit_length()
+        numbers.append(int.from_bytes(data[offset : offset + size], "little") >> min(size, 8))
+        offset += size
+    return numbers, offset
 
 
 @functools.lru_cache(maxsize=16)

@@ -33,14 +33,14 @@ _PATH_STEP = re.compile(r'\[(last)?-?(\d*)\]|\.("(?:[^"\\]|\\.)*")|\.([^.\[]+)')
 def format_document(data: bytes, differences: bytes = b"") -> str:
     """Return the text of a document, after the `differences`."""
     root = [_parse_value(data, data[0], 1) if data else "null"]
-    at = 0
-    while at < len(differences):
-        operation, value = differences[at], None
-        size, at = read_packed(differences, at + 1)
-        path = differences[at : (at := at + size)].decode()
+    offset = 0
+    while offset < len(differences):
+        operation, value = differences[offset], None
+        size, offset = read_packed(differences, offset + 1)
+        path = differences[offset : (offset := offset + size)].decode()
         if operation != _REMOVE:
-            size, at = read_packed(differences, at)
-            value, at = _parse_value(differences, differences[at], at + 1), at + size
+            size, offset = read_packed(differences, offset)
+            value, offset = _parse_value(differences, differences[offset], offset + 1), offset + size
         _apply_difference(root, operation, path, value)
     return _format_tree(root[0])
 
@@ -75,41 +75,41 @@ def _format_tree(node: Any) -> str:
     return "{" + ", ".join([f"{encode_basestring(key)}: {_format_tree(value)}" for key, value in node.items()]) + "}"
 
 
-def _parse_value(data: bytes, kind: int, at: int) -> Any:
+def _parse_value(data: bytes, kind: int, offset: int) -> Any:
     if kind == _STRING:
-        return encode_basestring(_read_string(data, at).decode())
+        return encode_basestring(_read_string(data, offset).decode())
     if kind in _INTEGERS:
-        return str(_INTEGERS[kind].unpack_from(data, at)[0])
+        return str(_INTEGERS[kind].unpack_from(data, offset)[0])
     if kind <= _LARGE_ARRAY:
-        return _parse_container(data, kind, at)
+        return _parse_container(data, kind, offset)
     if kind == _LITERAL:
-        return ("null", "true", "false")[data[at]]
+        return ("null", "true", "false")[data[offset]]
     if kind == _DOUBLE:
-        return _format_double(struct.unpack_from("<d", data, at)[0])
+        return _format_double(struct.unpack_from("<d", data, offset)[0])
     if kind == _OPAQUE:
-        return _format_opaque(data[at], _read_string(data, at + 1))
+        return _format_opaque(data[offset], _read_string(data, offset + 1))
     raise ValueError(f"a JSON value has the unknown type {kind}")
 
 
 def _parse_container(data: bytes, kind: int, start: int) -> dict[str, Any] | list[Any]:
     """A count and a size are followed by the places of the keys, and then by the types and places of the values."""
     width, code, is_object = 4 if kind & 1 else 2, "I" if kind & 1 else "H", kind < 2
-    count, at = int.from_bytes(data[start : start + width], "little"), start + 2 * width
+    count, position = int.from_bytes(data[start : start + width], "little"), start + 2 * width
     keys, values = [], []
     if is_object:
-        places = struct.iter_unpack(f"<{code}H", data[at : (at := at + count * (width + 2))])
+        places = struct.iter_unpack(f"<{code}H", data[position : (position := position + count * (width + 2))])
         keys = [data[start + offset : start + offset + size].decode() for offset, size in places]
-    for inner, offset in struct.iter_unpack(f"<B{code}", data[at : at + count * (width + 1)]):
-        values.append(_parse_value(data, inner, at + 1 if inner in _INLINED[width] else start + offset))
-        at += width + 1
+    for inner, offset in struct.iter_unpack(f"<B{code}", data[position : position + count * (width + 1)]):
+        values.append(_parse_value(data, inner, position + 1 if inner in _INLINED[width] else start + offset))
+        position += width + 1
     return dict(zip(keys, values, strict=True)) if is_object else values
 
 
-def _read_string(data: bytes, at: int) -> bytes:
+def _read_string(data: bytes, offset: int) -> bytes:
     size = shift = 0
-    while data[at] & 0x80:
-        size, shift, at = size | (data[at] & 0x7F) << shift, shift + 7, at + 1
-    return data[at + 1 : at + 1 + (size | data[at] << shift)]
+    while data[offset] & 0x80:
+        size, shift, offset = size | (data[offset] & 0x7F) << shift, shift + 7, offset + 1
+    return data[offset + 1 : offset + 1 + (size | data[offset] << shift)]
 
 
 def _format_double(value: float) -> str:

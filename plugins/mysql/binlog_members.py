@@ -27,7 +27,7 @@ async def read_members(db: Mysql, table: str, column: str, declaration: str, cha
     """Return the empty value, followed by the members of a column. `table` is quoted."""
     members: list[Member] = ["" if charset else b""]
     for escaped in _MEMBER.findall(declaration):
-        text = re.sub(r"''|\\.", lambda at: _ESCAPES.get(at[0], at[0]), escaped)
+        text = re.sub(r"''|\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), escaped)
         members.append(None if not charset or ("?" in text and charset in _WIDE_CHARSETS) else text)
     quoted, is_set = db.quote_name(column), declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:

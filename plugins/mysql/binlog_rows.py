@@ -144,7 +144,10 @@ class ImageDecoder:
     """
 
     def __init__(self, table: TableMap, layout: TableLayout, columns: Iterable[Column]) -> None:
-        wanted, declared = {column.name: column for column in columns}, {at.name: at for at in layout.columns}
+        wanted, declared = (
+            {column.name: column for column in columns},
+            {column.name: column for column in layout.columns},
+        )
         names, own = table.names, [*declared][: len(declared) - layout.hidden]
         if not names:
             if not layout.hidden < len(table.types) <= len(declared):
@@ -184,9 +187,9 @@ class ImageDecoder:
                 raise ValueError("it is system-versioned by transaction ids, which the log does not describe by rows")
             name, read_value = self._readers.pop()
 
-            def read_row_end(data: bytes, at: int) -> tuple[Any, int]:
-                text, end = read(data, at)
-                return (name, read_value(data, at)[0], text in _CURRENT_ROW_ENDS), end
+            def read_row_end(data: bytes, offset: int) -> tuple[Any, int]:
+                text, end = read(data, offset)
+                return (name, read_value(data, offset)[0], text in _CURRENT_ROW_ENDS), end
 
             self._readers.append((_ROW_END, read_row_end))
 
@@ -204,25 +207,25 @@ class ImageDecoder:
 
     def _decode_rows(self, event: Rows) -> list[tuple[Record | None, Record | None]]:
         data, kind = event.data, event.kind
-        count, at = read_packed(data, 0)
-        first = second = data[at : (at := at + (count + 7) // 8)]
+        count, offset = read_packed(data, 0)
+        first = second = data[offset : (offset := offset + (count + 7) // 8)]
         if kind == "update":
-            second = data[at : (at := at + len(first))]
+            second = data[offset : (offset := offset + len(first))]
         if not any(first):  # such rows take no bytes, so they cannot be counted
             raise ValueError("it has no values; set binlog_row_image = FULL")
         old, new = self._select_readers(first), self._select_readers(second)
         rows: list[tuple[Record | None, Record | None]] = []
         before = after = None
-        while at < len(data):
-            start = at
+        while offset < len(data):
+            start = offset
             if kind != "insert":
-                before, at = _decode_image(data, at, old)
+                before, offset = _decode_image(data, offset, old)
             if event.partial:
-                new, at = self._prepare_partial_image(data, at, self._read_stored(data, start, first), second)
+                new, offset = self._prepare_partial_image(data, offset, self._read_stored(data, start, first), second)
             if kind != "delete":
-                after, at = _decode_image(data, at, new)
+                after, offset = _decode_image(data, offset, new)
             rows.append((before, after))
-            if at > len(data):
+            if offset > len(data):
                 raise ValueError("its length does not fit the columns")
         return _drop_history(rows) if self._is_versioned else rows
 
@@ -236,41 +239,41 @@ class ImageDecoder:
     def _list_present(self, bitmap: bytes) -> list[int]:
         return [index for index in range(len(self._readers)) if bitmap[index >> 3] >> (index & 7) & 1]
 
-    def _read_stored(self, data: bytes, at: int, bitmap: bytes) -> Record:
+    def _read_stored(self, data: bytes, offset: int, bitmap: bytes) -> Record:
         """Return the binary JSON documents of an image by their columns."""
         readers = [
             (self._readers[index][0], self._documents[index][0]) if index in self._documents else self._readers[index]
             for index in self._list_present(bitmap)
         ]
-        return _decode_image(data, at, readers)[0]
+        return _decode_image(data, offset, readers)[0]
 
     def _prepare_partial_image(
-        self, data: bytes, at: int, stored: Record, bitmap: bytes
+        self, data: bytes, offset: int, stored: Record, bitmap: bytes
     ) -> tuple[list[tuple[str, Reader]], int]:
         """Read which JSON columns the next image has as differences from `stored`, and return its readers."""
-        has_differences, at = read_packed(data, at)
+        has_differences, offset = read_packed(data, offset)
         size = (len(self._documents) + 7) // 8 if has_differences else 0
-        bits, readers = int.from_bytes(data[at : at + size], "little"), [*self._readers]
+        bits, readers = int.from_bytes(data[offset : offset + size], "little"), [*self._readers]
         for bit, (index, (read, to_json)) in enumerate(self._documents.items()):
             if bits >> bit & 1 and (name := readers[index][0]):
                 if stored.get(name) is None:
                     raise ValueError(f"it has only a part of the column {name}; set binlog_row_image = FULL")
                 patched = chain_reader(read, functools.partial(format_document, stored[name]))
                 readers[index] = name, chain_reader(patched, to_json)
-        return [readers[index] for index in self._list_present(bitmap)], at + size
+        return [readers[index] for index in self._list_present(bitmap)], offset + size
 
 
-def _decode_image(data: bytes, at: int, readers: Sequence[tuple[str, Reader]]) -> tuple[Record, int]:
-    nulls = int.from_bytes(data[at : (at := at + (len(readers) + 7) // 8)], "little")
+def _decode_image(data: bytes, offset: int, readers: Sequence[tuple[str, Reader]]) -> tuple[Record, int]:
+    nulls = int.from_bytes(data[offset : (offset := offset + (len(readers) + 7) // 8)], "little")
     record: Record = {}
     for name, read in readers:
         if nulls & 1:
             record[name] = None
         else:
-            record[name], at = read(data, at)
+            record[name], offset = read(data, offset)
         nulls >>= 1
     record.pop("", None)
-    return record, at
+    return record, offset
 
 
 def _drop_history(rows: Iterable[tuple[Record | None, Record | None]]) -> list[tuple[Record | None, Record | None]]:
@@ -305,20 +308,20 @@ def _read_metadata(table: TableMap, layout: TableLayout) -> Iterator[_Metadata]:
 
 
 def _split_numbers(data: bytes) -> Iterator[int]:
-    at = 0
-    while at < len(data):
-        number, at = read_packed(data, at)
+    offset = 0
+    while offset < len(data):
+        number, offset = read_packed(data, offset)
         yield number
 
 
 def _split_members(data: bytes) -> Iterator[list[bytes]]:
-    at = 0
-    while at < len(data):
-        count, at = read_packed(data, at)
+    offset = 0
+    while offset < len(data):
+        count, offset = read_packed(data, offset)
         members = []
         for _ in range(count):
-            size, at = read_packed(data, at)
-            members.append(data[at : (at := at + size)])
+            size, offset = read_packed(data, offset)
+            members.append(data[offset : (offset := offset + size)])
         yield members
 
 
@@ -357,7 +360,7 @@ def _choose_converter(
     name, arguments = _parse_declaration(column.declaration)
     decode = layout.text_decoders.get(column.charset)
     if name in ("enum", "set"):
-        exact = [decode(at) if decode else at for at in (b"", *(metadata.members or ()))]
+        exact = [decode(member) if decode else member for member in (b"", *(metadata.members or ()))]
         members = exact if metadata.members else layout.members[column.name]
         return build_member_converter(column.name, members, is_set=name == "set")
     if name == "char" and decode is not None:
@@ -385,5 +388,5 @@ def _format_inet6(data: bytes) -> str:
     if not any(data[:10]) and (data[10:12] == b"\xff\xff" or (not any(data[10:12]) and any(data[12:14]))):
         return f"::{'ffff:' * any(data[10:12])}{ipaddress.IPv4Address(data[12:])}"
     text = ":".join(f"{group:x}" for group in struct.unpack(">8H", data))
-    gap = max(re.finditer(r"(^|:)0(:0)*(:|$)", text), key=lambda at: at[0].count("0"), default=None)
+    gap = max(re.finditer(r"(^|:)0(:0)*(:|$)", text), key=lambda zeros: zeros[0].count("0"), default=None)
     return f"{text[: gap.start()]}::{text[gap.end() :]}" if gap else text

@@ -100,19 +100,19 @@ class BinlogStream(asyncio.Protocol):
         await self._db.close()
 
     def data_received(self, data: bytes) -> None:
-        buffer, at = self._buffer, 0
+        buffer, offset = self._buffer, 0
         buffer += data
         with memoryview(buffer) as view:
-            while at + 4 <= len(buffer):
-                size = buffer[at] | buffer[at + 1] << 8 | buffer[at + 2] << 16
-                if at + 4 + size > len(buffer):
+            while offset + 4 <= len(buffer):
+                size = buffer[offset] | buffer[offset + 1] << 8 | buffer[offset + 2] << 16
+                if offset + 4 + size > len(buffer):
                     break
-                self._parts.append(bytes(view[at + 4 : (at := at + 4 + size)]))
+                self._parts.append(bytes(view[offset + 4 : (offset := offset + 4 + size)]))
                 if size < _FULL_PACKET:
                     self._messages.append(message := b"".join(self._parts))
                     self._parts.clear()
                     self._queued += len(message)
-        del buffer[:at]
+        del buffer[:offset]
         self._heard_at = asyncio.get_running_loop().time()
         if self._messages:
             self._arrived.set()

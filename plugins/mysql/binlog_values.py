@@ -52,11 +52,11 @@ _PACKED_BYTES = {252: 2, 253: 3, 254: 8}
 _PAIRS = [f"{number:02}" for number in range(64)]
 
 
-def read_packed(data: bytes, at: int) -> tuple[int, int]:
+def read_packed(data: bytes, offset: int) -> tuple[int, int]:
     """Read a length-encoded integer."""
-    if (size := _PACKED_BYTES.get(data[at])) is None:
-        return data[at], at + 1
-    return int.from_bytes(data[at + 1 : at + 1 + size], "little"), at + 1 + size
+    if (size := _PACKED_BYTES.get(data[offset])) is None:
+        return data[offset], offset + 1
+    return int.from_bytes(data[offset + 1 : offset + 1 + size], "little"), offset + 1 + size
 
 
 def decompress_bytes(data: bytes) -> bytes:
@@ -68,9 +68,9 @@ def decompress_bytes(data: bytes) -> bytes:
 
 def split_metadata(codes: bytes, metadata: bytes) -> tuple[LogType, ...]:
     """Return the types of the columns in a table map."""
-    types, at = [], 0
+    types, offset = [], 0
     for code in codes:
-        own = metadata[at : (at := at + _METADATA_BYTES.get(code, 0))]
+        own = metadata[offset : (offset := offset + _METADATA_BYTES.get(code, 0))]
         if code == TypeCode.STRING and own:  # the real type, with two bits of the length in it
             types.append(LogType(own[0] | 0x30, own[1] | (~own[0] & 0x30) << 4))
         elif code == TypeCode.DECIMAL:
@@ -108,28 +108,28 @@ def chain_reader(read: Reader, convert: Callable[[Any], Any] | None) -> Reader:
     if convert is None:
         return read
 
-    def read_converted(data: bytes, at: int) -> tuple[Any, int]:
-        value, at = read(data, at)
-        return convert(value), at
+    def read_converted(data: bytes, offset: int) -> tuple[Any, int]:
+        value, offset = read(data, offset)
+        return convert(value), offset
 
     return read_converted
 
 
 def _build_struct_reader(code: str) -> Reader:
     unpack, size = struct.Struct(code).unpack_from, struct.calcsize(code)
-    return lambda data, at: (unpack(data, at)[0], at + size)
+    return lambda data, offset: (unpack(data, offset)[0], offset + size)
 
 
 def _build_integer_reader(size: int, *, signed: bool) -> Reader:
     if code := {1: "<b", 2: "<h", 4: "<i", 8: "<q"}.get(size):
         return _build_struct_reader(code if signed else code.upper())
-    return lambda data, at: (int.from_bytes(data[at : at + size], "little", signed=signed), at + size)
+    return lambda data, offset: (int.from_bytes(data[offset : offset + size], "little", signed=signed), offset + size)
 
 
 def _build_bytes_reader(prefix: int) -> Reader:
-    def read(data: bytes, at: int) -> tuple[bytes, int]:
-        start = at + prefix
-        end = start + (data[at] if prefix == 1 else int.from_bytes(data[at:start], "little"))
+    def read(data: bytes, offset: int) -> tuple[bytes, int]:
+        start = offset + prefix
+        end = start + (data[offset] if prefix == 1 else int.from_bytes(data[offset:start], "little"))
         return data[start:end], end
 
     return read
@@ -147,13 +147,13 @@ def build_decimal_reader(precision: int, scale: int) -> Reader:
         steps.append((10**digits, 8 * remaining, (1 << 8 * _DIGIT_BYTES[digits]) - 1))
     sign_bit = 1 << 8 * size - 1
 
-    def read(data: bytes, at: int) -> tuple[str, int]:
-        bits, number = int.from_bytes(data[at : at + size]), 0
+    def read(data: bytes, offset: int) -> tuple[str, int]:
+        bits, number = int.from_bytes(data[offset : offset + size]), 0
         sign, bits = ("", bits ^ sign_bit) if bits & sign_bit else ("-", bits ^ (sign_bit - 1))
         for factor, shift, mask in steps:
             number = number * factor + (bits >> shift & mask)
         text = str(number).zfill(scale + 1)
-        return f"{sign}{text[:-scale]}.{text[-scale:]}" if scale else sign + text, at + size
+        return f"{sign}{text[:-scale]}.{text[-scale:]}" if scale else sign + text, offset + size
 
     return read
 
@@ -186,22 +186,22 @@ def _build_time_reader(format_whole: Callable[[int], str], whole_bytes: int, dig
     is_timestamp, mask = format_whole is _format_timestamp, (1 << shift) - 1
     zero = 0 if is_timestamp else 1 << 8 * size - 1
 
-    def read(data: bytes, at: int) -> tuple[str, int]:
-        number = int.from_bytes(data[at : at + size]) - zero
+    def read(data: bytes, offset: int) -> tuple[str, int]:
+        number = int.from_bytes(data[offset : offset + size]) - zero
         if number > 0:
             text = format_whole(number >> shift)
         elif number < 0:
             text = "-" + format_whole((number := -number) >> shift)
         else:
             text = format_packed_datetime(0) if is_timestamp else format_whole(0)
-        return f"{text}.{str(number & mask).zfill(2 * fraction_bytes)[:digits]}" if digits else text, at + size
+        return f"{text}.{str(number & mask).zfill(2 * fraction_bytes)[:digits]}" if digits else text, offset + size
 
     return read
 
 
-def _read_date(data: bytes, at: int) -> tuple[str, int]:
-    packed = data[at] | data[at + 1] << 8 | data[at + 2] << 16
-    return f"{packed >> 9:04}-{_PAIRS[packed >> 5 & 15]}-{_PAIRS[packed & 31]}", at + 3
+def _read_date(data: bytes, offset: int) -> tuple[str, int]:
+    packed = data[offset] | data[offset + 1] << 8 | data[offset + 2] << 16
+    return f"{packed >> 9:04}-{_PAIRS[packed >> 5 & 15]}-{_PAIRS[packed & 31]}", offset + 3
 
 
 def _format_old_time(number: int) -> str:
@@ -222,7 +222,7 @@ _READERS: dict[int, Callable[[int], Reader]] = {
     TypeCode.FLOAT: lambda _: _build_struct_reader("<f"),
     TypeCode.DOUBLE: lambda _: _build_struct_reader("<d"),
     TypeCode.BIT: lambda size: _build_struct_reader(f"{size}s"),
-    TypeCode.YEAR: lambda _: lambda data, at: (data[at] and 1900 + data[at], at + 1),
+    TypeCode.YEAR: lambda _: lambda data, offset: (data[offset] and 1900 + data[offset], offset + 1),
     TypeCode.DATE: lambda _: _read_date,
     TypeCode.TIME: functools.partial(_build_time_reader, format_packed_time, 3),
     TypeCode.DATETIME: functools.partial(_build_time_reader, format_packed_datetime, 5),

@@ -79,7 +79,9 @@ class TableDefinition(NamedTuple):
                 "that this changes. The table is therefore loaded again whenever such a key may have acted, and is "
                 "behind until then; to avoid that, let the application change these rows itself"
             )
-        if self.described and (hidden := [at.name for at in self.columns if at.name not in self.described.columns]):
+        if self.described and (
+            hidden := [column.name for column in self.columns if column.name not in self.described.columns]
+        ):
             warnings.append(f"the copy lacks the invisible columns {', '.join(hidden)}, as SELECT * does")
         return ". Also, ".join(warnings)
 
@@ -214,7 +216,7 @@ class LogCatalog:
         elif any(column.is_filled for column in new.columns[version[0] :]):
             self.request_load(name, "a column was added with a default")
 
-    async def apply_ddl(self, db: Mysql, statement: Statement, at: LogOffset) -> None:
+    async def apply_ddl(self, db: Mysql, statement: Statement, offset: LogOffset) -> None:
         """Take note of DDL at this place of the log."""
         keys = [*map(self.fold_name, statement.tables)]
         if statement.kind == "drops database":
@@ -223,7 +225,7 @@ class LogCatalog:
             if key in self.definitions or key in self.followed:
                 await self.refresh_table(db, key)
             name = self.followed.get(key)
-            if name is None or statement.kind == "keeps rows" or self.skips_event(name, at):
+            if name is None or statement.kind == "keeps rows" or self.skips_event(name, offset):
                 continue
             if statement.kind == "changes rows":
                 self.request_load(name, f"of the statement {statement.summary}")
@@ -233,15 +235,15 @@ class LogCatalog:
         for key in self.children.keys() & keys if statement.kind != "keeps rows" else ():
             self.note_cascades(key, lambda _: True)  # its earlier changes may have had another name, or other keys
 
-    def skips_event(self, table: str, at: LogOffset) -> bool:
+    def skips_event(self, table: str, offset: LogOffset) -> bool:
         """Check whether a load takes the place of a table's changes in the transaction that begins here."""
         if not self.notes.reloads.get(table, ("", True))[1]:  # its visible copy must get nothing after the gap
             return True
         if self.is_waiting(table) and _is_keyless(self.definitions.get(self.fold_name((self._database, table)))):
             return True
-        if (places := self.notes.skips.get(table)) is None or at >= places[1]:
+        if (places := self.notes.skips.get(table)) is None or offset >= places[1]:
             return False
-        if at >= places[0]:
+        if offset >= places[0]:
             self.notes.reloads[table] = "it has no key, and was changed just as its load began", False
         return True
 

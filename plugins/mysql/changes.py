@@ -95,9 +95,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         """Only an attempt shows whether the user may read the log."""
         problems = await server.list_missing_settings(db, self._database)
         if server.variables["log_bin"] == "ON" and not any("GRANT" in problem for problem in problems):
-            file, at, *_ = await server.read_log_status(db)
+            file, offset, *_ = await server.read_log_status(db)
             log = cast("Mysql", await connect_database(self.context, pooled=False))
-            stream = await BinlogStream.open(log, file=file, offset=at, timeout=self.options.timeout)
+            stream = await BinlogStream.open(log, file=file, offset=offset, timeout=self.options.timeout)
             try:
                 while not (await stream.read_events(1))[0]:
                     pass
@@ -287,7 +287,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         assert definition.described is not None
         name = self._catalog.followed.get(key, key[1])
         described, wide = replace(definition.described, name=name), self._catalog.notes.wide.get(name, ())
-        fields = tuple(at.fallback[1] for at in described.columns.values() if at.fallback and at.name in wide)
+        fields = tuple(
+            column.fallback[1] for column in described.columns.values() if column.fallback and column.name in wide
+        )
         async with self.borrow_connection() as db:
             return described.read_exactly(db, Schema(fields), self.context.count_changed_values, typed=False)
 
@@ -312,14 +314,14 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return ()
 
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
-        (statement, query), catalog, at = step, self._catalog, self._reader.position.offset
+        (statement, query), catalog, offset = step, self._catalog, self._reader.position.offset
         if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
             key = catalog.fold_name(statement.tables[0])
             name = catalog.followed.get(key)
-            return [CatalogChange()] if name is None or catalog.skips_event(name, at) else [Truncate(name)]
+            return [CatalogChange()] if name is None or catalog.skips_event(name, offset) else [Truncate(name)]
         async with self.borrow_connection() as db:
             if statement.kind != "unknown":
-                await catalog.apply_ddl(db, statement, at)
+                await catalog.apply_ddl(db, statement, offset)
                 return [CatalogChange()]
             is_ours = self._server.fold_name(query.database) == self._server.fold_name(self._database)
             databases = {self._database, *(database for database, _ in catalog.children)}
@@ -369,7 +371,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
             names = [*filter(selects, await self.list_table_names(db))]
             tables = await self._catalog.list_tables(db, names, known, self._position.log.offset)
         others = [text for text in self._position.warnings if not text.startswith("table ")]
-        self._position.warnings = others + [f"table {name}: {at.warning}" for name, at in tables.items() if at.warning]
+        self._position.warnings = others + [
+            f"table {name}: {table.warning}" for name, table in tables.items() if table.warning
+        ]
         return tables
 
     async def prepare_load(self, table: str) -> list[Any]:
@@ -380,7 +384,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         page = await super().read_page(table, part, context)
         if self._stream is not None and (described := self._relations.get(table)) is not None:
             columns = described.columns.values()
-            self._set_wide_columns(table, [at.name for at in columns if at.fallback and at.field == at.fallback[1]])
+            self._set_wide_columns(
+                table, [column.name for column in columns if column.fallback and column.field == column.fallback[1]]
+            )
         return page
 
     async def read_schema(self, table: str) -> Schema:

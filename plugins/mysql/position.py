@@ -19,8 +19,8 @@ class LogOffset(NamedTuple):
     at: int
 
     @classmethod
-    def parse(cls, file: str, at: int | str) -> Self:
-        return cls(int(file.rpartition(".")[2] or 0), int(at))
+    def parse(cls, file: str, offset: int | str) -> Self:
+        return cls(int(file.rpartition(".")[2] or 0), int(offset))
 
 
 class BinlogPosition(msgspec.Struct, frozen=True, omit_defaults=True):

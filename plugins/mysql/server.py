@@ -63,14 +63,14 @@ class MysqlServer(NamedTuple):
 
     async def find_start(self, db: Mysql) -> BinlogPosition:
         """Return the position at the end of the log."""
-        file, at, *_ = await self.read_log_status(db)
+        file, offset, *_ = await self.read_log_status(db)
         gtids = None
         if self.is_mariadb:
-            [[gtids]] = await db.fetch_rows(f"SELECT BINLOG_GTID_POS({PLACEHOLDER}, {at})", file)
+            [[gtids]] = await db.fetch_rows(f"SELECT BINLOG_GTID_POS({PLACEHOLDER}, {offset})", file)
         elif self.variables.get("gtid_mode") == "ON":
             await self.wait_until_visible(db)  # the set may then have later transactions too, but it has no gap
             gtids = (await self.read_log_status(db))[4]
-        return BinlogPosition(file, at, gtids=gtids)
+        return BinlogPosition(file, offset, gtids=gtids)
 
     async def has_executed(self, db: Mysql, gtids: str | None) -> bool:
         """Check whether the server has all these transactions. Without any, nothing shows where it comes from."""

@@ -79,30 +79,35 @@ def parse_statement(text: str, database: str) -> Statement:
     if _IRRELEVANT.match(words):
         return Statement("irrelevant")
     summary = re.sub(r"(\S*( TABLE\b| DATABASE\b)?).*", r"\1", words, count=1)
-    if at := _count_words(r"(DROP|CREATE OR REPLACE) (DATABASE|SCHEMA)( IF EXISTS)?", words):
-        return Statement("drops database", name=_unquote_name(tokens[at]), summary=summary)
+    if name_index := _count_words(r"(DROP|CREATE OR REPLACE) (DATABASE|SCHEMA)( IF EXISTS)?", words):
+        return Statement("drops database", name=_unquote_name(tokens[name_index]), summary=summary)
     return _parse_ddl(tokens, words, database)._replace(summary=summary)
 
 
 def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
-    def read_table(at: int) -> list[TableName]:
-        return [*itertools.islice(_read_tables(tokens[at : at + 3], database), 1)]
+    def read_table(name_index: int) -> list[TableName]:
+        return [*itertools.islice(_read_tables(tokens[name_index : name_index + 3], database), 1)]
 
-    if at := _count_words(r"TRUNCATE( TABLE)?", words):
-        return Statement("truncate", read_table(at))
-    if at := _count_words(r"(DROP|RENAME|REPAIR( LOCAL| NO_WRITE_TO_BINLOG)?) TABLES?( IF EXISTS)?", words):
-        return Statement("changes table", [*_read_tables(tokens[at:], database)])
-    if at := _count_words(r"(CREATE|DROP)( OR REPLACE| UNIQUE| FULLTEXT| SPATIAL| VECTOR)* INDEX .*? ON", words):
-        return Statement("keeps rows", read_table(at))
-    if at := _count_words(r"CREATE( OR REPLACE)? TABLE( IF NOT EXISTS)?(?!.* SELECT\b)", words):
+    if name_index := _count_words(r"TRUNCATE( TABLE)?", words):
+        return Statement("truncate", read_table(name_index))
+    if name_index := _count_words(r"(DROP|RENAME|REPAIR( LOCAL| NO_WRITE_TO_BINLOG)?) TABLES?( IF EXISTS)?", words):
+        return Statement("changes table", [*_read_tables(tokens[name_index:], database)])
+    if name_index := _count_words(
+        r"(CREATE|DROP)( OR REPLACE| UNIQUE| FULLTEXT| SPATIAL| VECTOR)* INDEX .*? ON", words
+    ):
+        return Statement("keeps rows", read_table(name_index))
+    if name_index := _count_words(r"CREATE( OR REPLACE)? TABLE( IF NOT EXISTS)?(?!.* SELECT\b)", words):
         # The server also logs a CREATE TABLE IF NOT EXISTS that does nothing.
-        return Statement("changes table" if words.startswith("CREATE OR") else "keeps rows", read_table(at))
-    if at := _count_words(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)?", words):
-        rest, tables = tokens[at + (3 if tokens[at + 1 : at + 2] == ["."] else 1) :], read_table(at)
+        return Statement("changes table" if words.startswith("CREATE OR") else "keeps rows", read_table(name_index))
+    if name_index := _count_words(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)?", words):
+        rest, tables = (
+            tokens[name_index + (3 if tokens[name_index + 1 : name_index + 2] == ["."] else 1) :],
+            read_table(name_index),
+        )
         for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
             tables += read_table(words.count(" ", 0, other.end()))
         kinds = {*map(_classify_alteration, _split_clauses(rest))}
-        if any(token.upper() == "IGNORE" for token in tokens[:at]):  # it deletes duplicates
+        if any(token.upper() == "IGNORE" for token in tokens[:name_index]):  # it deletes duplicates
             kinds.add("changes rows")
         order: Sequence[Kind] = ("changes table", "changes rows", "keeps rows")
         return Statement(next(kind for kind in order if kind in kinds), tables)
@@ -141,20 +146,20 @@ def _count_words(pattern: str, words: str) -> int:
 
 def _split_clauses(tokens: Sequence[str]) -> Iterator[str]:
     depth = start = 0
-    for at, token in enumerate(tokens):
+    for index, token in enumerate(tokens):
         depth += (token == "(") - (token == ")")
         if token == "," and not depth:
-            yield _join_words(tokens[start:at])
-            start = at + 1
+            yield _join_words(tokens[start:index])
+            start = index + 1
     yield _join_words(tokens[start:])
 
 
 def _read_tables(tokens: Sequence[str], database: str) -> Iterator[TableName]:
     """Take each token for the name of a table, unless it is that of a database."""
-    for at, token in enumerate(tokens):
-        if token not in ".," and tokens[at + 1 : at + 2] != ["."]:
-            is_qualified = at > 1 and tokens[at - 1] == "."
-            yield _unquote_name(tokens[at - 2]) if is_qualified else database, _unquote_name(token)
+    for index, token in enumerate(tokens):
+        if token not in ".," and tokens[index + 1 : index + 2] != ["."]:
+            is_qualified = index > 1 and tokens[index - 1] == "."
+            yield _unquote_name(tokens[index - 2]) if is_qualified else database, _unquote_name(token)
 
 
 def _unquote_name(token: str) -> str:

@@ -111,8 +111,12 @@ class TransactionReader:
 
     def _enter_file(self, header: FileHeader) -> Iterator[Step]:
         entered = replace(self.position, file=self._rotation.file, at=self._rotation.end, created=header.created)
-        known = [at for at in (self.position, self._resume) if at and at.file == entered.file and at.created]
-        if any(at.created != header.created for at in known) or entered.offset < self.position.offset:
+        known = [
+            position
+            for position in (self.position, self._resume)
+            if position and position.file == entered.file and position.created
+        ]
+        if any(position.created != header.created for position in known) or entered.offset < self.position.offset:
             raise self._explain_loss("its binary log has begun anew, as after RESET MASTER or a restore")
         yield from self._abandon_transaction()
         self.position = entered

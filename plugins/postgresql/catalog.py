@@ -96,7 +96,9 @@ class CatalogTable(msgspec.Struct, frozen=True):
 
     @property
     def log_columns(self) -> list[LogColumn]:
-        return [LogColumn(at.name, at.type, at.modifier) for at in self.columns if not at.is_generated]
+        return [
+            LogColumn(column.name, column.type, column.modifier) for column in self.columns if not column.is_generated
+        ]
 
     def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
         """Check that the key and the columns of an `earlier` description are unchanged."""
@@ -224,15 +226,21 @@ async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_
     generated = ", ".join(column.name for column in table.columns if column.is_generated)
     parts = table.partitions if table.kind == "p" else []
     lists: list[list[Any]] = [
-        [table.dropped_columns, *((at.name, at.type, at.modifier, at.is_generated) for at in table.columns)],
-        [(at.oid, at.file, at.attached_by) for at in parts],
+        [
+            table.dropped_columns,
+            *((column.name, column.type, column.modifier, column.is_generated) for column in table.columns),
+        ],
+        [(part.oid, part.file, part.attached_by) for part in parts],
         table.type_parts,
     ]
-    rewrite = [_hash_value([at.file for at in table.partitions]), _hash_value([at.changed_by for at in table.columns])]
+    rewrite = [
+        _hash_value([partition.file for partition in table.partitions]),
+        _hash_value([column.changed_by for column in table.columns]),
+    ]
     version = [
         _hash_value([table.oid, table.membership, table.key, owns_publication or table.publication_changed_by]),
         *rewrite,
-        *([len(at), _hash_value(at)] for at in lists),
+        *([len(items), _hash_value(items)] for items in lists),
         [table.oid, table.key],
     ]
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)

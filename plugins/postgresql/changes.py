@@ -172,7 +172,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if problems:
                 raise Permanent(f"{db.label}: " + ". Also, ".join(problems), code="server")
             risks = await self._slot.list_risks(db, is_temporary=self.options.temporary_slot)
-        return ChangePreview(keys={at.name: at.key for at in sorted(tables, key=lambda at: at.name)}, warnings=risks)
+        return ChangePreview(
+            keys={table.name: table.key for table in sorted(tables, key=lambda table: table.name)}, warnings=risks
+        )
 
     async def _read_tables(self, db: Database, names: Sequence[str]) -> list[CatalogTable]:
         return await postgresql_catalog.read_tables(db, self.options.schema, names, self._slot.publication)
@@ -424,11 +426,13 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             describe = functools.partial(
                 postgresql_catalog.describe_table, owns_publication=self._slot.owns_publication
             )
-            infos = {at.name: await describe(db, at, known.get(at.name)) for at in tables}
+            infos = {table.name: await describe(db, table, known.get(table.name)) for table in tables}
         before, self._tables = self._tables, {table.oid: table for table in tables}
         gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
-        self._decoders = {oid: at for oid, at in self._decoders.items() if before.get(oid) == self._tables.get(oid)}
+        self._decoders = {
+            oid: decoder for oid, decoder in self._decoders.items() if before.get(oid) == self._tables.get(oid)
+        }
         for table in tables:
             if table.name in known and not table.has_only_gained_columns(before.get(table.oid, table)):
                 infos[table.name] = infos[table.name]._replace(reload=Reload(table.name, _REDEFINED))
@@ -449,7 +453,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def prepare_load(self, table: str) -> list[Any]:
         """A transaction that changed the table before it was published may still be open."""
         self._loaded.pop(table, None)
-        oids = [part.oid for at in self._tables.values() if at.name == table for part in at.partitions]
+        oids = [
+            part.oid for followed in self._tables.values() if followed.name == table for part in followed.partitions
+        ]
         async with self.borrow_connection() as db:
             if await _wait_for_writers(db, oids):
                 await self._slot.reset_decoder_cache(db)

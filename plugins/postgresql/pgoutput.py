@@ -61,13 +61,13 @@ def parse_truncate(data: bytes) -> Sequence[int]:
 def parse_relation(data: bytes) -> LogRelation:
     begin = data.index(0, START + 5) + 1  # after the schema
     end = data.index(0, begin)
-    name, at = data[begin:end].decode(), end + 4  # after the identity and a count
+    name, offset = data[begin:end].decode(), end + 4  # after the identity and a count
     columns, identity = [], []
-    while at < len(data):
-        end = data.index(0, at + 1)
-        columns.append(LogColumn(data[at + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
-        identity += [columns[-1].name] * (data[at] & 1)
-        at = end + 1 + _COLUMN.size
+    while offset < len(data):
+        end = data.index(0, offset + 1)
+        columns.append(LogColumn(data[offset + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
+        identity += [columns[-1].name] * (data[offset] & 1)
+        offset = end + 1 + _COLUMN.size
     return LogRelation(name, columns, identity)
 
 
@@ -86,13 +86,13 @@ class RowDecoder:
 
     def decode_changes(self, data: bytes, changed_at: str) -> Sequence[Change]:
         """Return one change; or a delete and an insert if the key has changed, or if there is no key."""
-        kind, key, at, old = data[START], self._schema.key, START + 5, None
-        if data[at] != _NEW:
-            old, at = self._decode_row(data, at)
+        kind, key, offset, old = data[START], self._schema.key, START + 5, None
+        if data[offset] != _NEW:
+            old, offset = self._decode_row(data, offset)
             old = old if self._has_old_rows else {name: old[name] for name in key}
             if kind == DELETE:
                 return (self._build_change(old, "delete", changed_at),)
-        row, _ = self._decode_row(data, at)
+        row, _ = self._decode_row(data, offset)
         if old is None:
             return (self._build_change(row, "insert" if kind == INSERT else "update", changed_at),)
         if omitted := row.pop(UNCHANGED, ()):
@@ -109,19 +109,19 @@ class RowDecoder:
         record[CHANGE], record[CHANGED_AT] = kind, changed_at
         return Change(self.table, self._schema, record)
 
-    def _decode_row(self, data: bytes, at: int) -> tuple[Record, int]:
-        """Decode the TupleData after the marker at `at`. Also return the offset after it."""
+    def _decode_row(self, data: bytes, offset: int) -> tuple[Record, int]:
+        """Decode the TupleData after the marker at `offset`. Also return the offset after it."""
         record: Record = {}
-        at += 3
+        offset += 3
         for name, decode in self._columns:
-            if data[at] == _TEXT:
-                end = at + 5 + int.from_bytes(data[at + 1 : at + 5])
-                record[name] = decode(data[at + 5 : end].decode()) if decode else data[at + 5 : end].decode()
-                at = end
+            if data[offset] == _TEXT:
+                end = offset + 5 + int.from_bytes(data[offset + 1 : offset + 5])
+                record[name] = decode(data[offset + 5 : end].decode()) if decode else data[offset + 5 : end].decode()
+                offset = end
                 continue
-            if data[at] == _NULL:
+            if data[offset] == _NULL:
                 record[name] = None
             else:
                 record.setdefault(UNCHANGED, []).append(name)
-            at += 1
-        return record, at
+            offset += 1
+        return record, offset

@@ -50,20 +50,20 @@ class ReplicationStream(asyncio.Protocol):
         self.messages = deque[bytes]()
 
     def data_received(self, data: bytes) -> None:
-        buffer, at = self._buffer, 0
+        buffer, offset = self._buffer, 0
         buffer += data
         with memoryview(buffer) as view:
-            while len(buffer) - at >= _HEADER.size:
-                kind, length = _HEADER.unpack_from(buffer, at)
-                if (end := at + 1 + length) > len(buffer):
+            while len(buffer) - offset >= _HEADER.size:
+                kind, length = _HEADER.unpack_from(buffer, offset)
+                if (end := offset + 1 + length) > len(buffer):
                     break
                 if kind == _COPY_DATA:
-                    self.messages.append(bytes(view[at + 5 : end]))
+                    self.messages.append(bytes(view[offset + 5 : end]))
                 else:
-                    self._replies.append((kind, bytes(view[at + 5 : end])))
-                at = end
-        del buffer[:at]
-        self._queued += at
+                    self._replies.append((kind, bytes(view[offset + 5 : end])))
+                offset = end
+        del buffer[:offset]
+        self._queued += offset
         if self._queued > MAX_QUEUED_BYTES:
             self._transport.pause_reading()
         self._arrived.set()
@@ -151,9 +151,9 @@ class ReplicationStream(asyncio.Protocol):
 
 
 def _parse_row(body: bytes) -> list[str | None]:
-    values, at = list[str | None](), 2
-    while at < len(body):
-        length = int.from_bytes(body[at : at + 4], signed=True)
-        values.append(None if length < 0 else body[at + 4 : at + 4 + length].decode())
-        at += 4 + max(0, length)
+    values, offset = list[str | None](), 2
+    while offset < len(body):
+        length = int.from_bytes(body[offset : offset + 4], signed=True)
+        values.append(None if length < 0 else body[offset + 4 : offset + 4 + length].decode())
+        offset += 4 + max(0, length)
     return values

@@ -114,7 +114,11 @@ class SqlOptions(PluginOptions, kw_only=True):
         name = self.path.lower()
         return max(
             load_dialects(),
-            key=lambda at: (self.engine in at.schemes, name.endswith(at.suffixes), at.is_default_for_path),
+            key=lambda dialect: (
+                self.engine in dialect.schemes,
+                name.endswith(dialect.suffixes),
+                dialect.is_default_for_path,
+            ),
         )
 
 

@@ -78,7 +78,9 @@ class TableCursor:
 
     def select_candidates(self, end: Position) -> sa.ColumnElement[bool]:
         window, low = msgspec.convert(end, _Window), self._since.value
-        ranges = [self._select_range(at.first_value, at.value) for at in window.groups if at.value is not None]
+        ranges = [
+            self._select_range(group.first_value, group.value) for group in window.groups if group.value is not None
+        ]
         return sa.true() if low is None else sa.or_(self._column.is_(None), self._select_range(low), *ranges)
 
     def filter_records(self, records: Iterator[Record], end: Position) -> Iterator[Record]:
@@ -87,7 +89,8 @@ class TableCursor:
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         is_past_end = ordering.build_cursor_filter(window.until, inclusive=window.below)
         tests = [
-            (at, at.value is not None and at.build_value_filter(since), at.build_key_filter()) for at in window.groups
+            (group, group.value is not None and group.build_value_filter(since), group.build_key_filter())
+            for group in window.groups
         ]
         for record in records:
             if (value := self._get_usable_value(record, window.max_time)) is None:

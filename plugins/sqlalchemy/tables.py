@@ -45,7 +45,7 @@ class _Declared(sa.types.UserDefinedType[Any]):
 
 
 def define_table(dialect: sa.Dialect, schema: str | None, name: str, own: TableState) -> sa.Table:
-    declared = {at.name: _Declared(declare_column(at, own.key, dialect)) for at in own.columns}
+    declared = {column.name: _Declared(declare_column(column, own.key, dialect)) for column in own.columns}
     names = {name.lower(): name for name in declared}
     key = [sa.PrimaryKeyConstraint(*(names[name.lower()] for name in own.key))] if own.key else []
     columns = [sa.Column(name, kind, autoincrement=False) for name, kind in declared.items()]
@@ -125,8 +125,8 @@ class DestinationTable:
         """Whether it has columns, indexes or constraints that the sink has not made."""
         if (table := self.table) is None:
             return False
-        indexes = [at for at in table.indexes if str(at.name).lower() != _name_site_index(self.name)]
-        has_index = any(not at.unique or [*at.columns] != [*table.primary_key] for at in indexes)
+        indexes = [index for index in table.indexes if str(index.name).lower() != _name_site_index(self.name)]
+        has_index = any(not index.unique or [*index.columns] != [*table.primary_key] for index in indexes)
         return bool(self.foreign or has_index or len(table.constraints) > 1 or not self.own.is_made)
 
     # ---- the definition
@@ -165,11 +165,14 @@ class DestinationTable:
             """The text of a key must be the same for equal values, so its type counts too."""
             return {
                 (
-                    at.name.lower(),
-                    (declare_column(at, table.key, self._db.dialect), at.name in table.key and at.type.scale),
+                    column.name.lower(),
+                    (
+                        declare_column(column, table.key, self._db.dialect),
+                        column.name in table.key and column.type.scale,
+                    ),
                 )
-                for at in table.columns
-                if at.name.lower() in self._columns
+                for column in table.columns
+                if column.name.lower() in self._columns
             }
 
         return wanted.key != self.own.key or not declare_columns(self.own) <= declare_columns(wanted)
@@ -186,7 +189,9 @@ class DestinationTable:
     def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
         table, own = self._require_table(), self.own
         if not starts_over and self.has_foreign_rules:
-            changed = ", ".join(f"{at.name} to {at.type}" for at in wanted.columns if at not in own.columns)
+            changed = ", ".join(
+                f"{column.name} to {column.type}" for column in wanted.columns if column not in own.columns
+            )
             raise Permanent(
                 f"table {self.name!r} must be created again to change {changed}, but it has columns, indexes or "
                 f"constraints that the sink has not made; remove them, or run `{self._context.refresh_command}`",
@@ -255,12 +260,12 @@ class DestinationTable:
         for chunk in (chunk for chunk in chunks if chunk.rows):
             columns = self._load_columns(chunk, self.schema.fields)
             if key:  # an upsert replaces the whole row
-                columns = {at.name.lower(): [None] * len(chunk.rows) for at in self.own.columns} | columns
+                columns = {column.name.lower(): [None] * len(chunk.rows) for column in self.own.columns} | columns
             columns = {name: self._encode_values(name, values) for name, values in columns.items()}
             names = [self._columns[name].key for name in columns]
             rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
             if key:
-                rows, deleted = self._change_rows(rows, {*chunk.deleted}, [self._columns[at.lower()] for at in key])
+                rows, deleted = self._change_rows(rows, {*chunk.deleted}, [self._columns[name.lower()] for name in key])
                 grown -= deleted
             if rows:
                 self._db.execute(self._require_table().insert().inline(), rows)
@@ -288,8 +293,8 @@ class DestinationTable:
             if len(rows) == 1:
                 return {first: describe_error(error)}
             half = len(rows) // 2
-            front = Chunk(chunk.fields, chunk.rows[:half], [at for at in chunk.deleted if at < half])
-            back = Chunk(chunk.fields, chunk.rows[half:], [at - half for at in chunk.deleted if at >= half])
+            front = Chunk(chunk.fields, chunk.rows[:half], [index for index in chunk.deleted if index < half])
+            back = Chunk(chunk.fields, chunk.rows[half:], [index - half for index in chunk.deleted if index >= half])
             return self.find_refusals(front, key, first) | self.find_refusals(back, key, first + half)
         return {}
 
@@ -300,7 +305,7 @@ class DestinationTable:
         for values in {repr(values): values for values in keys}.values():
             with contextlib.suppress(KeyError, ValueError):  # no row can have such a key
                 loaded = [build_loader(fields[name].type)(value) for name, value in zip(names, values, strict=True)]
-                rows.append([self._encode_values(name, [at])[0] for name, at in zip(names, loaded, strict=True)])
+                rows.append([self._encode_values(name, [value])[0] for name, value in zip(names, loaded, strict=True)])
         columns = [self._columns[name] for name in names if rows]
         return [match_keys(columns, rows[start : start + step]) for start in range(0, len(rows), step)]
 
@@ -315,7 +320,9 @@ class DestinationTable:
             values, own = [*map(build_loader(field.type), texts)], wanted[field.name.lower()]
             convert: Callable[[Any], Any] | None = None if own == field.type else build_converter(own)
             try:
-                loaded[field.name.lower()] = [at if at is None or convert is None else convert(at) for at in values]
+                loaded[field.name.lower()] = [
+                    value if value is None or convert is None else convert(value) for value in values
+                ]
             except ValueError as error:
                 cause = "" if self._context.site else f" ({error})"  # it may quote a value of another site
                 problem = f"column {field.name!r} of {self.name!r} cannot change from {field.type} to {own}{cause}"
@@ -331,7 +338,7 @@ class DestinationTable:
         Keys are compared here. If the database takes two different keys for one, it refuses the second row.
         """
         table = self._require_table()
-        last = {tuple(row[at.key] for at in key): None if n in deleted else row for n, row in enumerate(rows)}
+        last = {tuple(row[column.key] for column in key): None if n in deleted else row for n, row in enumerate(rows)}
         stored, keys, step = set[tuple[Any, ...]](), [*last], _MAX_PARAMETERS // len(key)
         for start in range(0, len(keys), step):
             stored |= {
@@ -339,14 +346,14 @@ class DestinationTable:
             }
         names = [f"collect_key_{n}" for n in range(len(key))]
         where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
-        existing = [(dict(zip(names, at, strict=True)), row) for at, row in last.items() if at in stored]
+        existing = [(dict(zip(names, row_key, strict=True)), row) for row_key, row in last.items() if row_key in stored]
         if gone := [values for values, row in existing if row is None]:
             self._db.execute(table.delete().where(*where), gone)
         others = [name for name in rows[0] if name not in {column.key for column in key}]
         changed = [values | {name: row[name] for name in others} for values, row in existing if row is not None]
         if changed and others:
             self._db.execute(table.update().where(*where), changed)
-        return [row for at, row in last.items() if row is not None and at not in stored], len(gone)
+        return [row for row_key, row in last.items() if row is not None and row_key not in stored], len(gone)
 
 
 def _name_site_index(table: str) -> str:
@@ -362,4 +369,4 @@ def is_refusal(error: sa.exc.DBAPIError) -> bool:
 def match_keys(key: Sequence[sa.Column[Any]], keys: Sequence[Sequence[Any]]) -> sa.ColumnElement[bool]:
     if len(key) == 1 and all(values[0] is not None for values in keys):
         return key[0].in_([values[0] for values in keys])
-    return sa.or_(*(sa.and_(*(at == value for at, value in zip(key, values, strict=True))) for values in keys))
+    return sa.or_(*(sa.and_(*(column == value for column, value in zip(key, values, strict=True))) for values in keys))

@@ -57,8 +57,8 @@ class _Write(NamedTuple):
     records: Sequence[Record] = ()
 
     def drop_rows(self, dropped: Container[int]) -> "_Write":
-        kept, deleted = [at for at in range(len(self.records)) if at not in dropped], {*self.chunk.deleted}
-        rows, records = [self.chunk.rows[at] for at in kept], [self.records[at] for at in kept]
+        kept, deleted = [index for index in range(len(self.records)) if index not in dropped], {*self.chunk.deleted}
+        rows, records = [self.chunk.rows[index] for index in kept], [self.records[index] for index in kept]
         chunk = Chunk(self.chunk.fields, rows, [new for new, old in enumerate(kept) if old in deleted])
         return self._replace(chunk=chunk, records=records)
 
@@ -122,18 +122,22 @@ class Writer:
             values = evolution.convert_batch(own)
         except RecordsRefused as refused:  # the node recognises a record by its identity
             given = {id(record): original for record, original in zip(own.records, batch.records, strict=True)}
-            errors = [RecordError(given[id(at.record)], at.reason, code=at.code) for at in refused.errors]
+            errors = [RecordError(given[id(error.record)], error.reason, code=error.code) for error in refused.errors]
             raise RecordsRefused(errors) from None
         self._check_names(name, [*values])
         if reasons := self._find_refusals(evolution, foreign, values, key, len(batch.records)):
-            raise RecordsRefused([RecordError(batch.records[at], reasons[at], code="type") for at in sorted(reasons)])
-        typed = {name: at for name in values if (at := evolution.get_column(name)).type != types.NULL}
+            raise RecordsRefused(
+                [RecordError(batch.records[index], reasons[index], code="type") for index in sorted(reasons)]
+            )
+        typed = {name: column for name in values if (column := evolution.get_column(name)).type != types.NULL}
         if batch.records and not typed:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
         chunk = build_chunk([*typed.values()], [values[name] for name in typed])
         chunk.deleted = [n for n, row in enumerate(batch.records) if self._is_mirror and row.get(CHANGE) == "delete"]
-        has_key = {at.lower() for at in key} <= {at.name.lower() for at in merge_columns((), evolution.schema.fields)}
+        has_key = {name.lower() for name in key} <= {
+            field.name.lower() for field in merge_columns((), evolution.schema.fields)
+        }
         return _Write(name, step, evolution.schema.fields if has_key else (), key, chunk, batch.records)
 
     def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
@@ -191,23 +195,25 @@ class Writer:
         reasons = dict[int, str]()
         for name in key:
             limit = columns.MAX_KEY_LENGTH // len(key)
-            for at, value in enumerate(values.get(name, [None] * count)):
+            for index, value in enumerate(values.get(name, [None] * count)):
                 if value is None:
-                    reasons[at] = f"{name}: the key has no value"
+                    reasons[index] = f"{name}: the key has no value"
                     continue
                 column = evolution.get_column(name)
                 size = len((columns.dump_value(value, column.type) or "").encode("utf-16-le")) // 2
                 if size > limit and column.name not in foreign:
-                    reasons[at] = f"{name}: a field of the key may have at most {limit} characters"
+                    reasons[index] = f"{name}: a field of the key may have at most {limit} characters"
         for name, converted in values.items():
             column = evolution.get_column(name)
             if column.name in foreign and column.type.kind in ("time", "datetime", "timestamp"):
                 step = columns.find_resolution(column)
-                finer = (at for at, value in enumerate(converted) if value and not columns.is_multiple(value, step))
+                finer = (
+                    index for index, value in enumerate(converted) if value and not columns.is_multiple(value, step)
+                )
                 reasons |= dict.fromkeys(finer, f"{name}: its column holds only multiples of {step} microseconds")
             if column.name in foreign and not column.nullable:
                 reasons |= {
-                    at: f"{name}: its column is NOT NULL" for at, value in enumerate(converted) if value is None
+                    index: f"{name}: its column is NOT NULL" for index, value in enumerate(converted) if value is None
                 }
             if self._system == "oracle" and (empty := converted.count("") + converted.count(b"")):
                 self._context.count_changed_values(name, "an empty value was stored as null", empty)
@@ -244,7 +250,7 @@ class Writer:
             if is_checked and write.step.action == "truncate":
                 table.delete_all()
             reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
-            errors += [RecordError(write.records[at], reason, code="refused") for at, reason in reasons.items()]
+            errors += [RecordError(write.records[index], reason, code="refused") for index, reason in reasons.items()]
             kept.append(write.drop_rows(reasons) if reasons else write)
         trial.rollback()
         if errors:
@@ -301,7 +307,9 @@ class Writer:
 
         A site also prepares the table for its hidden rows, so that all sites agree on the types.
         """
-        visible = [at for at in writes if at.step.action == "swap" or not at.step.load or self._context.site]
+        visible = [
+            write for write in writes if write.step.action == "swap" or not write.step.load or self._context.site
+        ]
         tables = {name: self.open_table(state, name) for name in {write.table for write in visible}}
         for name, table in tables.items():
             own = [write for write in visible if write.table == name]

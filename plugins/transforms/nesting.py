@@ -71,7 +71,7 @@ def open_objects(record: Record, declared: Mapping[str, Type], kept: Container[s
 
 def iter_outer_names(name: str, separator: str) -> Iterator[str]:
     """Yield the fields in which `name` could lie: `a` and `a.b` for `a.b.c`."""
-    return (name[:at] for at in range(1, len(name)) if name.startswith((".", separator or "."), at))
+    return (name[:length] for length in range(1, len(name)) if name.startswith((".", separator or "."), length))
 
 
 def refuse_nested_name(records: Iterable[Record], name: str, separator: str, *, must_reach: bool) -> None:

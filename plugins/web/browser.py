@@ -396,7 +396,7 @@ class _Tab:
 
     def _is_own(self, url: str) -> bool:
         """Check whether a URL probably belongs to the operator of the page, as api.example.org for app.example.org."""
-        host, own = (URL(at, encoded=True).raw_host or "" for at in (url, self._document.url))
+        host, own = (URL(address, encoded=True).raw_host or "" for address in (url, self._document.url))
         parent = own.partition(".")[2]
         is_domain = "." in parent and len(parent.partition(".")[0]) > 3  # unlike co.uk
         return f".{host}".endswith(f".{parent if is_domain else own.removeprefix('www.')}")

@@ -273,7 +273,9 @@ class SiteClient:
         if not self.echoes.bound_secrets or get_origin(request.url) in self.trusted:
             return
         host, bindings = normalize_host(URL(request.url, encoded=True).raw_host or ""), self.context.secrets
-        foreign = frozenset(at for at in self.echoes.bound_secrets if not is_allowed_host(host, bindings[at] or ()))
+        foreign = frozenset(
+            secret for secret in self.echoes.bound_secrets if not is_allowed_host(host, bindings[secret] or ())
+        )
         text = "\n".join([request.url, *request.headers.values(), (request.body or b"").decode(errors="replace")])
         if mask_text(text, foreign) != text:
             raise Permanent(f"a request to {host} is refused: it has a secret that may not go there", code="secret")

@@ -61,7 +61,7 @@ class SyncSchedule:
         joined = live - self.near - self.far
         departed = (self.near | self.far) - live
         self.near, self.far = live - far, far
-        self._next_far = {node: at for node, at in self._next_far.items() if node in far - joined}
+        self._next_far = {node: due_at for node, due_at in self._next_far.items() if node in far - joined}
         self.forget_requests(departed)
         if joined - far:
             self._next_near = min(self._next_near, now)

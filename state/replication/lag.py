@@ -39,7 +39,9 @@ class ReplicationLag:
 
     def count_missing_envelopes(self, now: float) -> int:
         """Return the number of envelopes that this node lacks, by the largest recent report of one replica."""
-        return max((count for at, count in self._reports.values() if now - at < REPORT_TTL), default=0)
+        return max(
+            (count for reported_at, count in self._reports.values() if now - reported_at < REPORT_TTL), default=0
+        )
 
 
 STALL_THRESHOLD = 1.2
@@ -91,7 +93,9 @@ class CatchUpTracker:
         if now < self._settles_at:
             self._synced -= {node for node, since in self._since.items() if now < since + SETTLE_TIME}
         if not self._synced.isdisjoint(self._waiting_since):
-            self._waiting_since = {node: at for node, at in self._waiting_since.items() if node not in self._synced}
+            self._waiting_since = {
+                node: since for node, since in self._waiting_since.items() if node not in self._synced
+            }
 
     def is_caught_up(self, node: NodeId, now: float) -> bool:
         """Return True if this node has caught up with the other one, or has waited long enough."""

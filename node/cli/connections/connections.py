@@ -122,7 +122,9 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
         names = ("endpoint", "region", "account", *given.options.get(option, {}))
         if "connection_string" in names:
             return spec
-        return replace(spec, options={option: {key: at for key, at in spec.options[option].items() if key in names}})
+        return replace(
+            spec, options={option: {key: value for key, value in spec.options[option].items() if key in names}}
+        )
     if spec.password:
         print(f"the password is taken from {sources}", file=sys.stderr)
         return replace(spec, password=None) if uses_file else spec
@@ -261,7 +263,11 @@ def list_streams(
         collect connections streams shop
     """
     result = _probe_connection(name, tenant, endpoint, is_local=is_local, streams=True, schema=schema)
-    print_items(result.streams, lambda at: {"stream": at.name, "rows": at.records, "key": ", ".join(at.key)}, output)
+    print_items(
+        result.streams,
+        lambda stream: {"stream": stream.name, "rows": stream.records, "key": ", ".join(stream.key)},
+        output,
+    )
     if result.note:
         print_warning(result.note)
 
@@ -316,7 +322,9 @@ def remove_connection(
     """
     if _should_use_file(endpoint, is_local=is_local, needs_mesh=bool(tenant)):
         info = ConnectionInfo(name=name, url=redact_value(_get_local_connection(name).url), plugin="")
-        local.write_local_connections({key: at for key, at in local.read_local_connections().items() if key != name})
+        local.write_local_connections(
+            {key: saved for key, saved in local.read_local_connections().items() if key != name}
+        )
         return _print_local_change(info, "removed", output)
     change = call_mesh(endpoint, lambda client: client.remove_connection(name, tenant=tenant, force=force))
     return _print_change(change, "removed", output)

@@ -74,7 +74,8 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
     """Run the jobs that a companion would have, one after the other. The task has the id that its copy had."""
     spec, targets = job.task.spec, (files.find_target(table.get("path")) for table in job.task.spec.sink)
     sinks = [
-        table | ({"path": files.to_node_path(at)} if at else {}) for table, at in zip(spec.sink, targets, strict=True)
+        table | ({"path": files.to_node_path(target)} if target else {})
+        for table, target in zip(spec.sink, targets, strict=True)
     ]
     data = msgspec.json.encode(spec := replace(spec, sink=sinks))
     (group,) = user_facts.split_submit(

@@ -395,7 +395,10 @@ def format_task(task: Task, names: NodeNames) -> str:
         head["pruned runs"] = f"{states}; {format_count(pruned.records.written, 'record')} written"
     pairs = format_pairs(head | _describe_forecast(task) | _describe_changes(task.changes), colour=should_use_colour())
     if (changes := task.changes) and (changes.tables or changes.dead_letters):
-        lines = [f"table {at.name} is {at.state}" + (f": {at.reason}" if at.reason else "") for at in changes.tables]
+        lines = [
+            f"table {table.name} is {table.state}" + (f": {table.reason}" if table.reason else "")
+            for table in changes.tables
+        ]
         for name, count in changes.dead_letters.items():
             lines.append(
                 f"table {name} has {format_count(count, 'dead letter')}, so rows may be missing or out of date"

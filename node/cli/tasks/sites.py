@@ -256,7 +256,10 @@ def print_sites(sites: Sequence[Site], output: OutputFormat, *, of_task: bool, l
         if of_task:  # a task with `sinks` has a row for each
             head = {"site": site.name, "status": site.status, "last seen": _format_last_seen(site)}
             several = len(site.tasks) > 1
-            rows += [head | {"task": at.name if several else None} | _build_task_cells(at) for at in site.tasks]
+            rows += [
+                head | {"task": site_task.name if several else None} | _build_task_cells(site_task)
+                for site_task in site.tasks
+            ]
         else:
             rows.append(_build_site_row(site))
     print(format_table(rows, colour=should_use_colour()))

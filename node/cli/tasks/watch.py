@@ -225,8 +225,8 @@ class TaskLines:
     def update(self, tasks: Sequence[Task], trouble: str | None) -> None:
         now = monotonic()
         for task in tasks:
-            state, at = self.printed.get(task.id, ("", 0.0))
-            if state != task.state or now - at >= REPRINT_INTERVAL:
+            state, printed_at = self.printed.get(task.id, ("", 0.0))
+            if state != task.state or now - printed_at >= REPRINT_INTERVAL:
                 self.printed[task.id] = (task.state, now)
                 print(format_task_line(task, trouble), flush=True)
 

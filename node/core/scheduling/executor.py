@@ -55,8 +55,8 @@ class _JobLease:
 
     __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token")
 
-    def __init__(self, job: Job, owner: NodeId, at: float) -> None:
-        self.job, self.owner, self.token, self.at = job, owner, job.token, at
+    def __init__(self, job: Job, owner: NodeId, changed_at: float) -> None:
+        self.job, self.owner, self.token, self.at = job, owner, job.token, changed_at
         self.stopping = self.diverged = False
         self.positions = deque([job.resume], MAX_POSITIONS)
 

@@ -203,12 +203,12 @@ class Leasing:
             return None
         sides = self.split_needs(needs)
         blocked = [index for index, side in enumerate(sides) if not self._list_matching_nodes(side)]
-        whole, parts = self._summarize_objections(needs), [self._summarize_objections(sides[at]) for at in blocked]
+        whole, parts = self._summarize_objections(needs), [self._summarize_objections(sides[name]) for name in blocked]
         if needs.has_placed_sides or (len(blocked) < len(sides) and parts != [whole]):
             sinks = [f"for its sink{f' {number}' * (len(sides) > 2)}, " for number in range(1, len(sides))]
             labels = ["for its source, " * bool(sinks), *sinks]
             whole = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
-        unplaced = (self._list_matching_nodes(msgspec.structs.replace(sides[at], placement=None)) for at in blocked)
+        unplaced = (self._list_matching_nodes(msgspec.structs.replace(sides[name], placement=None)) for name in blocked)
         if not needs.has_placed_sides and len(blocked) < len(sides) and all(unplaced):
             whole += "; to read and write on different nodes, set placement in [source] or [sink]"
         return f"{NO_NODE}: {whole}"
@@ -346,8 +346,8 @@ class Leasing:
             self._waiting_since.pop(item.tenant, None)
         if empty:
             self.scheduler.backlog.remove(item)
-            if isinstance(item, LiveTask) and (at := item.next_retry_time(self.scheduler.now)) is not None:
-                self.scheduler.schedule_wakeup(item, at)
+            if isinstance(item, LiveTask) and (retry_at := item.next_retry_time(self.scheduler.now)) is not None:
+                self.scheduler.schedule_wakeup(item, retry_at)
         elif not assigned:
             self.scheduler.backlog.park_item(item)
         return assigned

@@ -275,7 +275,11 @@ class BulkGroup:
 
     def find_lost_leases(self, node: NodeId, before: float, reported: set[int]) -> list[int]:
         """Return the tasks that were leased to the node before `before`, and that it does not have."""
-        return [i for i, (holder, at) in self.leased.items() if holder == node and at < before and i not in reported]
+        return [
+            i
+            for i, (holder, leased_at) in self.leased.items()
+            if holder == node and leased_at < before and i not in reported
+        ]
 
     def requeue_tasks(self, indices: list[int]) -> None:
         for index in indices:

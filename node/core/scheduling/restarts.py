@@ -63,4 +63,6 @@ def list_restart_requests(facts: TaskFacts, requested: Sequence[RunRequest]) -> 
         if successor := find_successor(facts, name):
             first = _split_run_id(name)[0]
             scheduled = RunRequest(first, 0, next(iter(run.facts.values())).scheduled_ms, "schedule")
-            yield replace(next((at for at in requested if at.run == first), scheduled), run=successor, origin="")
+            yield replace(
+                next((request for request in requested if request.run == first), scheduled), run=successor, origin=""
+            )

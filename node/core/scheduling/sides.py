@@ -62,7 +62,7 @@ def _derive_step_side(
     steps: TaskRequirements, sinks: Sequence[TaskRequirements], uses: Sequence[PluginUse], *, has_sql: bool
 ) -> TaskRequirements:
     """Steps run at a sink: the one that runs SQL, or else the first that writes files, or else the first."""
-    index = min(range(len(sinks)), key=lambda at: (not (has_sql and uses[at].runs_sql), not sinks[at].roots))
+    index = min(range(len(sinks)), key=lambda index: (not (has_sql and uses[index].runs_sql), not sinks[index].roots))
     sink = sinks[index] if has_sql else replace(sinks[index], plugins=frozenset(), secrets=frozenset())
     return replace(sink, plugins=sink.plugins | steps.plugins, secrets=sink.secrets | steps.secrets)
 

@@ -178,19 +178,19 @@ class SchedulerState:
                 write_ids[slot] = self.replicator.write(slot, items, self.now)
         return write_ids
 
-    def schedule_wakeup(self, task: LiveTask, at: float) -> None:
-        """Look at the task again at the time `at`."""
-        if not task.wake_at or at < task.wake_at:
-            task.wake_at = at
-            heapq.heappush(self._timers, (at, self.next_serial(), task.id))
+    def schedule_wakeup(self, task: LiveTask, wake_at: float) -> None:
+        """Look at the task again at the time `wake_at`."""
+        if not task.wake_at or wake_at < task.wake_at:
+            task.wake_at = wake_at
+            heapq.heappush(self._timers, (wake_at, self.next_serial(), task.id))
 
     def pop_due_tasks(self) -> list[LiveTask]:
         """Return the tasks whose wakeup time has come."""
         due_tasks = []
         while self._timers and self._timers[0][0] <= self.now:
-            at, _, key = heapq.heappop(self._timers)
+            due_at, _, key = heapq.heappop(self._timers)
             task = self.tasks.get(key)
-            if task is not None and task.wake_at <= at:
+            if task is not None and task.wake_at <= due_at:
                 task.wake_at = 0.0
                 due_tasks.append(task)
         return due_tasks

@@ -441,8 +441,8 @@ class Steward:
             self.leasing.revoke_leases(task, drain=True)
         elif task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
-        if (at := task.next_retry_time(self.scheduler.now)) is not None:
-            self.scheduler.schedule_wakeup(task, at)
+        if (retry_at := task.next_retry_time(self.scheduler.now)) is not None:
+            self.scheduler.schedule_wakeup(task, retry_at)
 
     def _drop_if_ended(self, task: LiveTask, run: LiveRun) -> bool:
         """Drop the run if it has ended under another steward. Returns whether it has."""

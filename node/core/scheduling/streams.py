@@ -80,7 +80,9 @@ class RunStreams:
         names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
         blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
-        if self._may_restart and any(at.code == SNAPSHOT_LOST for at in self._shards.list_shards_in_states("failed")):
+        if self._may_restart and any(
+            shard.code == SNAPSHOT_LOST for shard in self._shards.list_shards_in_states("failed")
+        ):
             while self._ready:
                 closed.append(_close_shard(self._ready.popleft(), "cancelled", ""))
         self._release_waiting_streams(publishes=not blocker)

@@ -381,21 +381,21 @@ class LiveTask:
             return
         self.due_times.extend(instants)
 
-    def _list_due_times(self, at: int, wall_ms: int) -> list[int]:
-        """Return the scheduled times after `at`, the last one with a run. Only `catch_up = "all"` needs them from the
+    def _list_due_times(self, due_ms: int, wall_ms: int) -> list[int]:
+        """Return the scheduled times after `due_ms`, the last one with a run. Only `catch_up = "all"` needs them from the
         oldest on; otherwise the latest few are enough, so the search begins shortly before now.
         """
         times: list[int] = []
         if self.effective.spec.catch_up != "all":
             span = 60_000
-            while wall_ms - span > at and self.find_next_scheduled_time(wall_ms - span) > wall_ms:
+            while wall_ms - span > due_ms and self.find_next_scheduled_time(wall_ms - span) > wall_ms:
                 span *= 2
-            at = max(at, wall_ms - span)
+            due_ms = max(due_ms, wall_ms - span)
         while len(times) < MAX_CATCH_UP:
-            at = self.find_next_scheduled_time(at)
-            if at > wall_ms:
+            due_ms = self.find_next_scheduled_time(due_ms)
+            if due_ms > wall_ms:
                 break
-            times.append(at)
+            times.append(due_ms)
         return times
 
     def find_next_scheduled_time(self, after_ms: int) -> int:
@@ -411,10 +411,10 @@ class LiveTask:
     def next_run_ms(self, wall_ms: int) -> int:
         """Return the next start time that has no run yet. A clock that was ahead may have run some too early."""
         taken = set(self._iter_run_times())
-        at = self.find_next_scheduled_time(wall_ms - self.delay_ms)
-        while at in taken:
-            at = self.find_next_scheduled_time(at)
-        return at + self.delay_ms
+        due_ms = self.find_next_scheduled_time(wall_ms - self.delay_ms)
+        while due_ms in taken:
+            due_ms = self.find_next_scheduled_time(due_ms)
+        return due_ms + self.delay_ms
 
     def _iter_run_times(self) -> Iterator[int]:
         """Yield the scheduled times that have a run."""

@@ -59,7 +59,7 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     @functools.cache
     def get_rules(name: str) -> TableRules:
         rule = streams.merge_stream_rules(spec, name)
-        resets = (at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name))
+        resets = (reset for pattern, reset in job.stream_resets.items() if streams.matches_stream(pattern, name))
         return TableRules(
             skip=bool(rule.skip),
             digest=streams.hash_stream_rules(spec, name, registry),

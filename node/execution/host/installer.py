@@ -231,7 +231,11 @@ def _list_requested_packages(environment: Path, requirements: Sequence[str]) -> 
     """pip marks them, except those that it has installed with `setup.py install`."""
     names = {normalize_package(re.split(r"[^\w.-]", requirement)[0]) for requirement in requirements}
     packages = (package for package in _list_packages(environment) if package.name not in ("pip", "setuptools"))
-    return [at for at in packages if at.read_text("REQUESTED") is not None or normalize_package(at.name) in names]
+    return [
+        package
+        for package in packages
+        if package.read_text("REQUESTED") is not None or normalize_package(package.name) in names
+    ]
 
 
 def format_versions(environment: Path, requirements: Sequence[str] = ()) -> str:
@@ -322,5 +326,5 @@ def _parse_streams(outcome: _Outcome) -> list[str]:
         match message:
             case {"streams": list(entries)} | {"catalog": {"streams": list(entries)}}:
                 tables = (entry for entry in entries if isinstance(entry, dict))
-                return [str(at.get("tap_stream_id") or at.get("name") or at.get("stream")) for at in tables]
+                return [str(table.get("tap_stream_id") or table.get("name") or table.get("stream")) for table in tables]
     return []

@@ -307,7 +307,7 @@ class JobPlugins:
         if self.job.key.kind not in ("plan", "solo", "shard"):
             return
         source = {"table": self.stream_name} | self.spec.source
-        if writes_into_source(source, sink, lambda at: used.info if (used := self.read_connection(at)) else None):
+        if writes_into_source(source, sink, lambda name: used.info if (used := self.read_connection(name)) else None):
             raise Permanent(f"{OWN_TABLES} reads; {OWN_TABLES_REMEDY}", code="options")
         if self.job.key.kind != "shard" and await self._reaches_source_table(source, sink):
             raise Permanent(f"{OWN_TABLES} reads, in the same database; {OWN_TABLES_REMEDY}", code="options")

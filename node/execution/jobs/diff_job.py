@@ -132,7 +132,9 @@ class DiffJob:
                 raise Permanent(f"the task has no stream {pattern!r}; it has {known}", code="no-stream")
         if not names:
             raise Permanent("the source has no stream to compare", code="no-stream")
-        return [name for name in names if any(streams.matches_stream(at, name or label) for at in patterns or "*")]
+        return [
+            name for name in names if any(streams.matches_stream(pattern, name or label) for pattern in patterns or "*")
+        ]
 
     # ---- one shard
 
@@ -176,7 +178,9 @@ class DiffJob:
         unlisted = Counter[str](first.counts) - count_kinds(first.differences)
         if unlisted and (repaired or len(confirmed) < len(first.differences) / 2):
             return len(repaired)
-        _add_differences(result, [at for at in confirmed if identify_row(at) in left], size, repaired=False)
+        _add_differences(
+            result, [difference for difference in confirmed if identify_row(difference) in left], size, repaired=False
+        )
         _add_counts(result, unlisted)
         _add_uncounted_rows(result, first, unsettled, size)
         result.notes += [f"{text}; that is not counted as a difference" for text in first.substitutes]
@@ -205,7 +209,10 @@ def _add_uncounted_rows(
     result.rows, result.sink_rows, result.unsettled = first.source_rows, first.stored_rows, len(unsettled)
     result.kept, result.superseded = first.kept, first.superseded
     rows = [RowDifference(kind="kept", key=key) for key in first.kept_keys]
-    rows += [RowDifference(kind="unsettled", key=at.key, columns=[*at.columns]) for at in unsettled[:MAX_KEPT_KEYS]]
+    rows += [
+        RowDifference(kind="unsettled", key=difference.key, columns=[*difference.columns])
+        for difference in unsettled[:MAX_KEPT_KEYS]
+    ]
     result.examples = [row for row in rows if len(msgspec.json.encode(row)) * len(rows) <= size]
 
 
@@ -225,7 +232,9 @@ def _add_differences(
         if (size := size - len(msgspec.json.encode(row))) < 0:
             break
         result.differences.append(row)
-    result.columns = dict(Counter(result.columns) + Counter(name for at in differences for name in at.columns))
+    result.columns = dict(
+        Counter(result.columns) + Counter(name for difference in differences for name in difference.columns)
+    )
     result.repaired += len(differences) * repaired
     _add_counts(result, count_kinds(differences))
 

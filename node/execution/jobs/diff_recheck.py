@@ -52,12 +52,16 @@ def _group_by_row(differences: Iterable[RowDifference]) -> dict[bytes, list[RowD
 
 
 def _select_keys(differences: Iterable[RowDifference]) -> RowSelection:
-    return RowSelection(keys=[*{identify_row(at): [*at.key.values()] for at in differences}.values()])
+    return RowSelection(
+        keys=[*{identify_row(difference): [*difference.key.values()] for difference in differences}.values()]
+    )
 
 
 def _describe_state(differences: Sequence[RowDifference]) -> list[tuple[str, str]]:
     """A row that is missing stays so, whatever its values are."""
-    return sorted((at.kind, at.digest if at.kind == "changed" else "") for at in differences)
+    return sorted(
+        (difference.kind, difference.digest if difference.kind == "changed" else "") for difference in differences
+    )
 
 
 @dataclass
@@ -109,8 +113,10 @@ class RowChecker:
             counts = {
                 kind: (old if kind in ("missing", "changed") else result).counts.get(kind, 0) for kind in result.counts
             }
-            differences = [at for at in old.differences if at.kind in ("missing", "changed")]
-            differences += [at for at in result.differences if at.kind not in ("missing", "changed")]
+            differences = [difference for difference in old.differences if difference.kind in ("missing", "changed")]
+            differences += [
+                difference for difference in result.differences if difference.kind not in ("missing", "changed")
+            ]
             newer += max(0, pending - counts.get("missing", 0) - counts.get("changed", 0))
             result = replace(result, counts=counts, differences=differences, columns=old.columns)
         return result, newer
@@ -145,7 +151,7 @@ class RowChecker:
         self, differences: Sequence[RowDifference]
     ) -> tuple[list[RowDifference], list[RowDifference]]:
         """Return the differences that last, and the rows that kept changing on both sides."""
-        pending = {row: _Candidate(at, _list_hashes(at[0])) for row, at in _group_by_row(differences).items()}
+        pending = {row: _Candidate(group, _list_hashes(group[0])) for row, group in _group_by_row(differences).items()}
         confirmed, unsettled = list[RowDifference](), list[RowDifference]()
         for _ in range(ROUNDS):
             await self._watch_candidates(pending)
@@ -167,7 +173,7 @@ class RowChecker:
             candidate.has_changed = False
         while pending:
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
-            repeats = rows.plugins.captures_changes and not all(at.has_changed for at in pending.values())
+            repeats = rows.plugins.captures_changes and not all(candidate.has_changed for candidate in pending.values())
             cheap_samples = SAMPLES * (CATCH_UPS if repeats else 1)
             if samples >= (cheap_samples if is_cheap else 1 + 3 * is_busy):
                 return
@@ -179,7 +185,7 @@ class RowChecker:
 
     async def _sample_candidates(self, pending: dict[bytes, _Candidate]) -> bool:
         """Read the candidates once more. Returns whether anything has changed."""
-        selection = self._narrow_selection([at.differences[0] for at in pending.values()])
+        selection = self._narrow_selection([candidate.differences[0] for candidate in pending.values()])
         result, _ = await self._compare_rows(selection)
         current, is_busy = _group_by_row(result.differences), False
         if selection is self._part:
@@ -206,8 +212,12 @@ class RowChecker:
     async def repair_differences(self, confirmed: Sequence[RowDifference]) -> list[RowDifference]:
         """Rewrite the rows, and return the differences that remain. The task's own writes take precedence."""
         rows, remaining = self._rows, list[RowDifference]()
-        spared = [at for at in confirmed if at.kind == "extra" and self.rejected[0]]  # it may be a rejected row
-        keys = _select_keys(at for at in confirmed if at.kind != "extra" or not spared).keys or ()
+        spared = [
+            difference for difference in confirmed if difference.kind == "extra" and self.rejected[0]
+        ]  # it may be a rejected row
+        keys = (
+            _select_keys(difference for difference in confirmed if difference.kind != "extra" or not spared).keys or ()
+        )
         for start in range(0, len(keys), REPAIRED_KEYS):
             part = keys[start : start + REPAIRED_KEYS]
             await repair_rows(rows.sink, rows.context, part, rows.read_source, ignored=rows.ignored)

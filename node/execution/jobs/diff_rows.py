@@ -59,8 +59,8 @@ class StreamRows:
         self._transforms = create_transforms(plugins)
         self.key: Sequence[str] = ()
         self.ignored = [
-            self._trace_field(field, at + 1)
-            for at, table in enumerate(steps)
+            self._trace_field(field, table_index + 1)
+            for table_index, table in enumerate(steps)
             for field, value in table.get("set", {}).items()
             if value in _RUN_VALUES
         ]
@@ -162,7 +162,7 @@ class StreamRows:
                 letters.add_rejected_records(batch, self._source_step)
                 kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
                 transformed = await self._transform_batch(kept, letters)
-                reason, letters.uncommitted = reason or next((at.reason for at in letters.uncommitted), ""), []
+                reason, letters.uncommitted = reason or next((letter.reason for letter in letters.uncommitted), ""), []
                 yield transformed
         self.rejected = letters.count, reason
 

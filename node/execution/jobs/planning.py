@@ -113,7 +113,10 @@ class RunPlanner:
         if chosen is None:
             raise PlanInterrupted
         await self._report_mixed_folders()
-        self._hints = {**self._hints, "full_streams": sum(at.mode == "full" and not at.status for at in chosen)}
+        self._hints = {
+            **self._hints,
+            "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
+        }
         shards, planned = list[ShardPlan](), list[StreamPlan]()
         for stream in chosen:
             plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
@@ -218,7 +221,8 @@ class RunPlanner:
                 return whole
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
-                await stack.enter_async_context(self._verify_sink(plugins, at)) for at in range(len(plugins.spec.sink))
+                await stack.enter_async_context(self._verify_sink(plugins, sink_index))
+                for sink_index in range(len(plugins.spec.sink))
             ]
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
@@ -282,7 +286,9 @@ def order_by_references(
     parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not stream.status}
     for (index, _), (name, places) in references.items():
         if name in parents:
-            parents[name] |= {references[index, at][0] for at in places if (index, at) in references} & parents.keys()
+            parents[name] |= {
+                references[index, place][0] for place in places if (index, place) in references
+            } & parents.keys()
     while True:
         try:
             graphlib.TopologicalSorter(parents).prepare()
@@ -339,7 +345,10 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     has_cursor |= source.compares_runs
     stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
-    reset = max((at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name)), default=0)
+    reset = max(
+        (requested for pattern, requested in job.stream_resets.items() if streams.matches_stream(pattern, name)),
+        default=0,
+    )
     identity = streams.hash_stream_rules(spec, name, plugins.registry)
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
@@ -427,7 +436,9 @@ def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[s
     A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values. So
     must a pattern that selects streams with `skip = false`, as `collect copy --table` writes it.
     """
-    unmatched = [at for at in plugins.spec.streams if not any(streams.matches_stream(at, name) for name in names)]
+    unmatched = [
+        pattern for pattern in plugins.spec.streams if not any(streams.matches_stream(pattern, name) for name in names)
+    ]
     for pattern in unmatched:
         is_needed = not streams.is_stream_pattern(pattern) or plugins.spec.streams[pattern].skip is False
         known = [name for name in plugins.job.stream_states if name != pattern or not streams.is_stream_pattern(name)]

@@ -127,7 +127,11 @@ class SinkServer:
     ) -> list[RefusedRecord]:
         """Find each record by its identity, or else an equal one in the current batch."""
         batches = {number: current} if current else self._received
-        places = {id(record): (at, index) for at, records in batches.items() for index, record in enumerate(records)}
+        places = {
+            id(record): (batch_id, index)
+            for batch_id, records in batches.items()
+            for index, record in enumerate(records)
+        }
         refused = []
         for error in errors:
             if (place := places.get(id(error.record))) is None:

@@ -251,7 +251,7 @@ class WorkerPool:
     def _find_planner(self, job: Job) -> Worker | None:
         """Return the worker that holds the snapshot of a pinned shard."""
         run = job.key.task, job.key.run
-        usable = (at for at in self.list_live_workers() if at.tenant == job.tenant and not at.draining)
+        usable = (worker for worker in self.list_live_workers() if worker.tenant == job.tenant and not worker.draining)
         return next((worker for worker in usable if run in worker.held_runs and not worker.reserved_for), None)
 
     def _dequeue_job(self, key: JobKey) -> Job | None:

@@ -219,7 +219,7 @@ class Worker(asyncio.Protocol):
     async def _answer_call(self, request: WorkerCall) -> None:
         if request.name == CheckRunReading.wire_name:
             self.idle_since = now = asyncio.get_running_loop().time()
-            self.held_runs = {run: at for run, at in self.held_runs.items() if now - at < HOLD_TIMEOUT}
+            self.held_runs = {run: held_at for run, held_at in self.held_runs.items() if now - held_at < HOLD_TIMEOUT}
             self.held_runs[str(request.arguments.get("task")), str(request.arguments.get("run"))] = now
         self.send(await answer_call(request, self._owner.ask))
 

@@ -61,7 +61,9 @@ class SymptomScanner:
         all_symptoms, spent, began = [*self._scan_node(), *self.raised.list_symptoms()], 0.0, time.thread_time()
         checked = CheckedTasks()
         for symptoms in self._scan_tasks(checked):
-            all_symptoms += (at for at in symptoms if at.cause != DIFFERENT or not self._is_refuted(at))
+            all_symptoms += (
+                symptom for symptom in symptoms if symptom.cause != DIFFERENT or not self._is_refuted(symptom)
+            )
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
                 spent, began = spent + took, time.thread_time()

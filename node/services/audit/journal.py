@@ -124,9 +124,9 @@ class AuditJournal:
         self.waiting.set()
 
     def record_change(self, change: RecordAuditEntry) -> None:
-        at = format_timestamp(read_wall_ms())
+        timestamp = format_timestamp(read_wall_ms())
         self._entries.append(
-            AuditEntry(at=at, who=change.who, address="", operation=change.operation, on=change.on, status=200)
+            AuditEntry(at=timestamp, who=change.who, address="", operation=change.operation, on=change.on, status=200)
         )
         self.waiting.set()
 

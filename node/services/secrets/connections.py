@@ -109,7 +109,11 @@ class ConnectionRoutes:
         """List the connections, without their credentials."""
         wanted = caller.tenant or tenant
         connections = sorted(self._host.health.list_connections().values(), key=lambda info: (info.tenant, info.name))
-        shown = {make_connection_key(at.tenant, at.name): at for at in connections if wanted in (None, at.tenant)}
+        shown = {
+            make_connection_key(connection.tenant, connection.name): connection
+            for connection in connections
+            if wanted in (None, connection.tenant)
+        }
         users = await self._find_dependent_tasks([*shown]) if tasks and shown else {}
         return [replace(self._add_holders(info), tasks=users.get(key, ())) for key, info in shown.items()]
 

@@ -154,7 +154,9 @@ class SecretDistribution:
         change.nodes.sort()
         if change.nodes or (value is None and known is not None):
             await host.share_records(self.catalog, version)
-            change.pending = sorted(at for at in host.list_dead_nodes() if value is None or version.belongs_on(at))
+            change.pending = sorted(
+                node for node in host.list_dead_nodes() if value is None or version.belongs_on(node)
+            )
         return change
 
     async def _send_change(
@@ -328,7 +330,11 @@ class SecretDistribution:
 
     def _list_unshared_versions(self) -> list[SecretVersion]:
         applied = (receipt.version for receipt in self._receipts.values() if receipt.digest or receipt.version.deleted)
-        return [at for at in applied if (known := self.catalog.get(at.key)) is None or known.stamp < at.stamp]
+        return [
+            version
+            for version in applied
+            if (known := self.catalog.get(version.key)) is None or known.stamp < version.stamp
+        ]
 
     async def _catch_up(self, version: SecretVersion) -> None:
         name, path = version.name, self._folder / version.name

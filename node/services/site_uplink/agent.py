@@ -327,9 +327,20 @@ class UpstreamAgent:
         else:
             changes["digest"] = answer.digest
         ids = {assignment.task for assignment in listed}
-        missing = [msgspec.structs.replace(at, paused=True) for at in state.assignments if at.task not in ids]
-        orphans = {at.task: reason for at in missing if (reason := self._explain_orphan(at, answer.ended.get(at.task)))}
-        changes |= {"assignments": [*listed, *(at for at in missing if at.task in orphans)], "orphans": orphans}
+        missing = [
+            msgspec.structs.replace(assignment, paused=True)
+            for assignment in state.assignments
+            if assignment.task not in ids
+        ]
+        orphans = {
+            assignment.task: reason
+            for assignment in missing
+            if (reason := self._explain_orphan(assignment, answer.ended.get(assignment.task)))
+        }
+        changes |= {
+            "assignments": [*listed, *(assignment for assignment in missing if assignment.task in orphans)],
+            "orphans": orphans,
+        }
         if any(getattr(state, name) != value for name, value in changes.items()):
             save_state(self._host.data, self._host.secrets.cipher, msgspec.structs.replace(state, **changes))
             for name, value in changes.items():
@@ -364,7 +375,7 @@ class UpstreamAgent:
         if abs(error := self._clock_error) > MAX_CLOCK_ERROR:
             how = f"{format_duration(round(abs(error) / 60) * 60)} {'ahead of' if error > 0 else 'behind'}"
             yield f"the clock of the site is {how} the main mesh, so its schedules run at the wrong times; correct it"
-        if any((at.backlog.current_at or 0) > time.time() + MAX_CLOCK_ERROR for at in self._report.tasks):
+        if any((task.backlog.current_at or 0) > time.time() + MAX_CLOCK_ERROR for task in self._report.tasks):
             effect = "so a schedule waits until its last run is in the past; until then, use `collect run`"
             yield f"the clock of the site was set back, {effect}"
         yield from (reason for reason in self._state.orphans.values() if reason != _STOPPING)
@@ -405,9 +416,9 @@ def decode_answer(body: bytes) -> SyncAnswer:
     for _ in range(MAX_DEPTH):
         level = [
             item
-            for at in level
-            if isinstance(at, dict | list)
-            for item in (at.values() if isinstance(at, dict) else at)
+            for container in level
+            if isinstance(container, dict | list)
+            for item in (container.values() if isinstance(container, dict) else container)
         ]
     if level:
         raise msgspec.DecodeError(f"a task is nested more than {MAX_DEPTH} levels deep")

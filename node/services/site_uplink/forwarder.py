@@ -293,8 +293,8 @@ class Forwarder:
 
     async def _refresh_task(self, delivery: _Delivery, generation: int) -> float:
         task, stream = delivery.key
-        asked, at = delivery.refreshed
-        if task in self._assignments and (asked != generation or time.monotonic() - at >= REFRESH_INTERVAL):
+        asked, asked_at = delivery.refreshed
+        if task in self._assignments and (asked != generation or time.monotonic() - asked_at >= REFRESH_INTERVAL):
             await self._agent.refresh_stream(self._assignments[task][1], stream)
             delivery.refreshed = generation, time.monotonic()
         return REFRESH_INTERVAL

@@ -129,7 +129,9 @@ class AssignedTasks:
             )
         except InvalidSpec as error:
             items = error.items[:3]
-            text = ". ".join("; ".join(filter(None, (f"{at.pointer}: {at.message}", at.remedy))) for at in items)
+            text = ". ".join(
+                "; ".join(filter(None, (f"{item.pointer}: {item.message}", item.remedy))) for item in items
+            )
             log.warning("a task of the main mesh is refused", task=assignment.name, reason=text)
             return text
         except Exception as error:  # a plugin's check may raise anything, and the other tasks must go on

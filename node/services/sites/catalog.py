@@ -84,7 +84,7 @@ class SiteTaskEntry:
         self.notice, self._copy = notice, copy
         self.id, self.spec = notice.task, msgspec.json.decode(copy.spec, type=TaskSpec)
         self.name, self.roots, self.origin = self.spec.name or self.id, copy.roots, copy.origin
-        self._site_spec = {key: at for key, at in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
+        self._site_spec = {key: value for key, value in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
         self.sink: AssignedSink | None = None
         with contextlib.suppress(Permanent):
             self.sink = describe_sink(self.spec.sink[0], host.registry)
@@ -106,7 +106,9 @@ class SiteTaskEntry:
     def is_paused_at(self, site: str) -> bool:
         """Check the last pause or resume that concerns the site. A cancelled task is paused, and keeps its state."""
         actions = (command.action for command in reversed(self._list_commands(site)))
-        return self._copy.cancelled or next((at for at in actions if at in ("pause", "resume")), "") == "pause"
+        return (
+            self._copy.cancelled or next((action for action in actions if action in ("pause", "resume")), "") == "pause"
+        )
 
     def build_assignment(self, site: str) -> Assignment:
         assert self.sink is not None
@@ -177,7 +179,10 @@ class TaskCatalog:
         key = (site.tenant, version, site.labels_version)
         if self._hashes.get(site.name) == (key, known_hash):
             return None, f"{version}-{known_hash}"
-        assignments = [task.build_assignment(site.name) for task in sorted(self.list_tasks(site), key=lambda at: at.id)]
+        assignments = [
+            task.build_assignment(site.name)
+            for task in sorted(self.list_tasks(site), key=lambda candidate: candidate.id)
+        ]
         current = hashlib.blake2b(msgspec.json.encode(assignments, order="deterministic"), digest_size=12).hexdigest()
         self._hashes[site.name] = key, current
         return None if current == known_hash else assignments, f"{version}-{current}"
@@ -225,7 +230,11 @@ class TaskCatalog:
         """Fetch even the changes that the stewards have not announced yet."""
         answers = await self._host.ask_live_nodes(AnnounceSiteTasks())
         notices = {notice for answer in answers.values() for notice in answer or ()}
-        if news := [at for at in notices if (known := self._notices.get(at.key)) is None or known.merge(at) != known]:
+        if news := [
+            notice
+            for notice in notices
+            if (known := self._notices.get(notice.key)) is None or known.merge(notice) != known
+        ]:
             await self._host.share_records(self._notices, *news)
         await self.refresh()
 
@@ -293,7 +302,11 @@ class TaskCatalog:
         core, scheduler = self._host.core, self._host.core.scheduler
         ids = {TaskId(*key) for key in scheduler.site_tasks}
         scheduler.site_tasks.clear()
-        ids.update(task for at in self._notices.by_key.values() if not at.ended and (task := parse_task_id(at.task)))
+        ids.update(
+            task
+            for notice in self._notices.by_key.values()
+            if not notice.ended and (task := parse_task_id(notice.task))
+        )
         ids.update(filter(None, map(parse_task_id, self._behind_since)))
         own = (task for task in ids if core.find_steward(task.slot) == core.me)
         if notices := list(filter(None, map(self._find_change, own))):

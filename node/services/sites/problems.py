@@ -78,7 +78,9 @@ def group_task_problems(sites: Iterable[Site], entries: Iterable[SiteTaskEntry])
                 names[task.task][status][site.name] = None
     for entry in entries:
         by_status = names.get(entry.id, {})
-        texts = {status: f"{status}: {format_names([*at])}" for status, at in by_status.items() if status != "online"}
+        texts = {
+            status: f"{status}: {format_names([*group])}" for status, group in by_status.items() if status != "online"
+        }
         if entry.is_paused_at(""):
             texts.pop("paused", None)  # the state of the task says so
         elif not by_status:

@@ -752,7 +752,11 @@ def _restart_task(
     """End all open runs, and start over: with the `streams`, or else with the whole task, and its new `spec` if any."""
     task, run = reader.live_task, name_run("run", reader, run_key)
     requests = (request for request in task.list_run_requests() if request.kind != "letters")
-    ends = [AbandonRun(at.run) for at in requests if not (task.has_run_ended(at.run) or task.is_cancelled(at))]
+    ends = [
+        AbandonRun(request.run)
+        for request in requests
+        if not (task.has_run_ended(request.run) or task.is_cancelled(request))
+    ]
     if options.streams:
         _check_refreshed_streams(reader, msgspec.structs.replace(options, full_refresh=True))
         return [*ends, StartRun(run, streams=tuple(options.streams))]

@@ -265,7 +265,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
     if stream:
         states = {name: state for name, state in states.items() if name == stream}
         position = position and msgspec.structs.replace(
-            position, tables={at: state for at, state in position.tables.items() if at == stream}
+            position, tables={name: state for name, state in position.tables.items() if name == stream}
         )
     ended = [run.finished_at for run in task.list_runs() if run.state in ("succeeded", "partial")]
     copies = [] if position else describe_streams(task, registry)
@@ -290,7 +290,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
 def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:
     comparison, has_ended = read_comparison(companion.effective.spec), run.state in TERMINAL
     shards = companion.list_shards(run.id, slice(0, None))
-    streams = sum_results((_read_shard_result(at, has_ended=has_ended) for at in shards), keys=keys and has_ended)
+    streams = sum_results((_read_shard_result(shard, has_ended=has_ended) for shard in shards), keys=keys and has_ended)
     result = DiffResult(
         task=str(task.id), name=task.group.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
         repair=comparison.repair, scheduled=companion.effective.spec.schedule is not None, started_at=run.started_at,

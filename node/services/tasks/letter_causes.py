@@ -34,7 +34,7 @@ def find_column(reason: str, record: object) -> str | None:
         named = [(words.rfind(f"_{name}_") + len(name), len(name), name) for name in record if f"_{name}_" in words]
         return max(named)[2] if named else None
     quoted = _QUOTED.findall(reason)
-    names = [name for name in record if name in quoted] or [name for name, at in record.items() if at in quoted]
+    names = [name for name in record if name in quoted] or [name for name, value in record.items() if value in quoted]
     return names[0] if len(names) == 1 else None
 
 

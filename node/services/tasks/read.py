@@ -306,8 +306,8 @@ class TaskReads:
         task = describe_with_streams(reader, run)
         task.warnings += task.run.warnings if task.run else ()
         task.warnings += list_abandoned_runs(reader, self._host.registry)
-        if task.changes and task.run and (at := find_change_position(reader.live_task, task.run.id)):
-            task.warnings += at.warnings
+        if task.changes and task.run and (position := find_change_position(reader.live_task, task.run.id)):
+            task.warnings += position.warnings
         return task
 
     @handles

@@ -105,17 +105,23 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
 def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[StreamRun]) -> StreamDetail:
     detail = StreamDetail(**msgspec.structs.asdict(status), columns=_find_columns(reader, status.name))
     detail.dead_letters = status.dead_letters if status.name else len(merge.collect_letter_ids(reader.facts))
-    changes = {(at.load, text): at.run for at in reversed(runs) for text in at.schema_changes}
+    changes = {(summary.load, text): summary.run for summary in reversed(runs) for text in summary.schema_changes}
     detail.schema_changes = [
         LogEntry(run.started_at or "", text.removeprefix(f"{status.name}: ")) for (_, text), run in changes.items()
     ]
-    published = [at for at in runs if at.is_published]
-    loads = [at for at in published if at.run.id not in reader.live_task.replay_runs]
+    published = [summary for summary in runs if summary.is_published]
+    loads = [summary for summary in published if summary.run.id not in reader.live_task.replay_runs]
     if not loads:
         return detail
-    last = next(at for at in loads if at.load == loads[-1].load)  # a retry keeps what the first attempt has read
-    first = last if status.mode == "full" else next(at for at in loads if at.generation == last.generation)
-    detail.rows = sum({at.load: at.written for at in published if at.run.id >= first.run.id}.values())
+    last = next(
+        summary for summary in loads if summary.load == loads[-1].load
+    )  # a retry keeps what the first attempt has read
+    first = (
+        last if status.mode == "full" else next(summary for summary in loads if summary.generation == last.generation)
+    )
+    detail.rows = sum(
+        {summary.load: summary.written for summary in published if summary.run.id >= first.run.id}.values()
+    )
     detail.rows_since, detail.copied_at = first.run.started_at, last.run.started_at
     return detail
 
@@ -129,7 +135,12 @@ def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
             with contextlib.suppress(msgspec.ValidationError):
                 return {field.name: str(field.type) for field in msgspec.convert(stored, Schema).fields}
         profiles = fact.streams if (fact := merge.pick_run_fact(facts.facts)) else {}
-        fields = [field for at, profile in profiles.items() if name in ("", at) for field in profile.fields or ()]
+        fields = [
+            field
+            for stream_name, profile in profiles.items()
+            if name in ("", stream_name)
+            for field in profile.fields or ()
+        ]
         if fields:
             return dict.fromkeys(fields)
     return {}

@@ -72,7 +72,7 @@ def _convert_logical_value(target: Type, value: Any, schema: dict[str, Any], _: 
         case "uuid":
             return value if isinstance(value, str) else str(uuid.UUID(bytes=value))
         case "interval":
-            months, days, milliseconds = (int.from_bytes(value[at : at + 4], "little") for at in (0, 4, 8))
+            months, days, milliseconds = (int.from_bytes(value[offset : offset + 4], "little") for offset in (0, 4, 8))
             return f"P{months}M{days}DT{Decimal(milliseconds) / 1000:f}S"
         case "time":
             return times.format_clock(value * types.NANOSECONDS[target.unit])

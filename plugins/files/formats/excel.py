@@ -194,7 +194,9 @@ class ExcelReader(SequenceReader):
         """Consume the rows up to the header. Returns its number if it was detected, and its cells."""
         number = self.options.header_row
         if (number := number.get(sheet) if isinstance(number, dict) else number) is None:
-            return next(((at, row) for at, row in enumerate(rows, 1) if row.count("") < len(row)), (None, []))
+            return next(
+                ((row_number, row) for row_number, row in enumerate(rows, 1) if row.count("") < len(row)), (None, [])
+            )
         header = next(itertools.islice(rows, number - 1, None), None) if number else []
         if header is None or (header and header.count("") == len(header)):
             raise Permanent(f"{self._name}, sheet {sheet}: row {number} is empty; correct header_row", code="header")
@@ -206,16 +208,16 @@ class ExcelReader(SequenceReader):
         classes: set[tuple[int, type]] = set()
         footer = collections.deque[list[Any]]()
         count = formulas = 0
-        for at, row in enumerate(rows, 1):
+        for row_number, row in enumerate(rows, 1):
             formulas += row.count(excel_process.NO_RESULT)
             if (filled := len(row) - row.count("")) > 2 and detected and len(header) - header.count("") == 1:
                 raise Permanent(
                     f"{self._name}, sheet {sheet}: row {detected} is taken for the header, but it has only one value. "
-                    f"If the table begins in row {detected + at}, set header_row = {detected + at}",
+                    f"If the table begins in row {detected + row_number}, set header_row = {detected + row_number}",
                     code="header",
                 )
             if filled:
-                footer.append([at, *self._clean_cells(row)])
+                footer.append([row_number, *self._clean_cells(row)])
             if len(footer) > self.options.skip_footer:
                 count, *cells = footer.popleft()
                 classes.update(enumerate(map(type, cells)))

@@ -68,20 +68,20 @@ def _repair_xlsx_sheet(data: bytes) -> bytes:
 
 def _repair_xlsb_sheet(data: bytes) -> bytes:
     """Replace the records BrtCellError and BrtFmlaError by BrtCellSt."""
-    pieces, copied, at = [], 0, 0
-    while at < len(data):
-        start, kind, size = at, data[at], 0
-        at += 1 + (kind >> 7)
+    pieces, copied, offset = [], 0, 0
+    while offset < len(data):
+        start, kind, size = offset, data[offset], 0
+        offset += 1 + (kind >> 7)
         for shift in (0, 7, 14, 21):
-            size, at = size | (data[at] & 0x7F) << shift, at + 1
-            if data[at - 1] < 0x80:
+            size, offset = size | (data[offset] & 0x7F) << shift, offset + 1
+            if data[offset - 1] < 0x80:
                 break
         if kind in (3, 11):
-            text = _ERROR_TEXTS.get(data[at + 8], "#ERROR!")
-            cell = data[at : at + 8] + len(text).to_bytes(4, "little") + text.encode("utf-16-le")
+            text = _ERROR_TEXTS.get(data[offset + 8], "#ERROR!")
+            cell = data[offset : offset + 8] + len(text).to_bytes(4, "little") + text.encode("utf-16-le")
             pieces += [data[copied:start], bytes((6, len(cell))), cell]
-            copied = at + size
-        at += size
+            copied = offset + size
+        offset += size
     return b"".join([*pieces, data[copied:]])
 
 
@@ -110,8 +110,8 @@ def _rewrite_package(data: bytes, rewrite: Callable[[str, bytes], bytes]) -> byt
 
 def _clear_xls_formats(match: re.Match[bytes]) -> bytes:
     records = bytearray(match[0])
-    for at in range(0, len(records), 4 + records[2]):
-        records[at + 6 : at + 8] = b"\0\0"
+    for offset in range(0, len(records), 4 + records[2]):
+        records[offset + 6 : offset + 8] = b"\0\0"
     return bytes(records)
 
 
@@ -170,7 +170,7 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
             if may_be_negative and dt.time in map(type, itertools.chain.from_iterable(rows)):
                 _repair_early_dates(data, name, rows)
             step = CHUNK_CELLS // len(rows[0]) + 1
-            yield from (("rows", rows[at : at + step]) for at in range(0, len(rows), step))
+            yield from (("rows", rows[first_row : first_row + step]) for first_row in range(0, len(rows), step))
 
 
 def _encode_temporal(cell: dt.date | dt.time | dt.timedelta) -> dict[str, Any]:

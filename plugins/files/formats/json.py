@@ -122,15 +122,15 @@ class JsonScanner:
 
     def _decode_elements_singly(self, limit: int) -> list[Any]:
         values: list[Any] = []
-        text, at, decode, comma = self._text, self._index, self._decode, _COMMA.match
+        text, offset, decode, comma = self._text, self._index, self._decode, _COMMA.match
         with contextlib.suppress(ValueError, RecursionError):
             while len(values) < limit:
-                value, end = decode(text, at)
+                value, end = decode(text, offset)
                 if (separator := comma(text, end)) is None:
                     break
                 values.append(value)
-                at = separator.end()
-        self._index = at
+                offset = separator.end()
+        self._index = offset
         return values
 
     @property
@@ -153,8 +153,8 @@ class JsonScanner:
         self._decode = _decode_exactly if has_long_numbers(self._text.encode("utf-8", "replace")) else _decode
         return bool(more) or not self._ended
 
-    def _build_syntax_error(self, reason: str, at: int | None = None) -> Permanent:
-        offset = self.offset if at is None else self._window_start + at
+    def _build_syntax_error(self, reason: str, window_offset: int | None = None) -> Permanent:
+        offset = self.offset if window_offset is None else self._window_start + window_offset
         return Permanent(f"{self._name}, character {offset}: this is not JSON: {reason}", code="source-damaged")
 
 

@@ -85,20 +85,20 @@ class LineReader(SegmentReader):
         """Return up to `limit` whole lines, and their count. The count is 0 at the end."""
         if self._at == len(self._block):
             self._block, self._at = next(self._source, b""), 0
-        block, at, line_end = self._block, self._at, self.line_end
+        block, offset, line_end = self._block, self._at, self.line_end
         end = (
-            block.rfind(line_end, at, at + int(limit * self._mean_record_bytes)) + 1
-            or block.find(line_end, at) + 1
+            block.rfind(line_end, offset, offset + int(limit * self._mean_record_bytes)) + 1
+            or block.find(line_end, offset) + 1
             or len(block)
         )
-        text = block[at:end]
+        text = block[offset:end]
         lines = len(text) - len(text.replace(line_end, b""))  # `count` looks at each byte, which takes longer
-        lines += at < end and not text.endswith(line_end)
+        lines += offset < end and not text.endswith(line_end)
         while lines > limit:
-            end, lines = block.rfind(line_end, at, end - 1) + 1, lines - 1
+            end, lines = block.rfind(line_end, offset, end - 1) + 1, lines - 1
         self._at = end
-        self.position += end - at if self._input_file.is_plain else lines
-        return text[: end - at], lines
+        self.position += end - offset if self._input_file.is_plain else lines
+        return text[: end - offset], lines
 
 
 def split_lines(block: bytes, end: bytes) -> list[bytes]:

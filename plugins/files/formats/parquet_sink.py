@@ -231,7 +231,9 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
                 reasons[group] = error.reason
         if reasons:
             rows = zip(batch.records, groups.to_pylist(), strict=True)
-            raise RecordsRefused([RecordError(row, reasons[at], code="partition") for row, at in rows if at in reasons])
+            raise RecordsRefused(
+                [RecordError(row, reasons[index], code="partition") for row, index in rows if index in reasons]
+            )
         return pa.array(numbers, pa.int32()).take(groups)
 
     def _add_to_parts(self, encoded: Mapping[str, tuple[Any, int]]) -> None:

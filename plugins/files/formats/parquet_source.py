@@ -162,13 +162,13 @@ class ParquetReader(SegmentReader):
 
     def _read_from_row(self, start: int) -> "Iterator[pa.RecordBatch]":
         for number, first in self._list_groups(start, max(self._end, start + 1)):
-            at, declared = first, self.groups[number].num_rows
+            row_number, declared = first, self.groups[number].num_rows
             for batch in self._read_group(number):
                 self._resize_batches(batch)
-                if rest := batch.slice(max(start - at, 0)):
+                if rest := batch.slice(max(start - row_number, 0)):
                     yield rest
-                at += batch.num_rows
-            if at != first + declared:
+                row_number += batch.num_rows
+            if row_number != first + declared:
                 raise self._build_corrupt_error(
                     f"row group {number} does not have the {declared} rows that it declares"
                 )

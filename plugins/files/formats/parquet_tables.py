@@ -172,7 +172,7 @@ def group_rows(table: pa.Table, fields: Sequence[tuple[str, str]]) -> tuple[pa.A
     values = {
         name: arrow.list_json_values(table[name].take(first_rows)) for name, _ in fields if name in table.column_names
     }
-    return groups, [{name: column[at] for name, column in values.items()} for at in range(len(first_rows))]
+    return groups, [{name: column[index] for name, column in values.items()} for index in range(len(first_rows))]
 
 
 def _number_values(column: pa.Array, *, by_hour: bool) -> pa.Array:
@@ -218,7 +218,14 @@ def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) 
     """Yield the rows of the row groups that may have selected ones. `key`: the first field of the key."""
     fields = file.schema_arrow
     is_integer = key in fields.names and pa.types.is_integer(fields.field(key).type)
-    index = next((at for at in range(len(file.schema)) if is_integer and file.schema.column(at).path == key), None)
+    index = next(
+        (
+            column_index
+            for column_index in range(len(file.schema))
+            if is_integer and file.schema.column(column_index).path == key
+        ),
+        None,
+    )
     for number in range(file.num_row_groups):
         group = file.metadata.row_group(number)
         limits = None if index is None else group.column(index).statistics

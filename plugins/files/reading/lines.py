@@ -118,19 +118,19 @@ def drop_last_lines(source: Iterator[bytes], lines: int, end: bytes) -> Iterator
     pending = b""
     for block in source:
         pending += block
-        if at := _find_tail_start(pending, lines, end):
-            yield pending[:at]
-        pending = pending[at:]
+        if tail_start := _find_tail_start(pending, lines, end):
+            yield pending[:tail_start]
+        pending = pending[tail_start:]
 
 
 def _find_tail_start(text: bytes, lines: int, end: bytes) -> int:
     """Return where the last lines of a text begin."""
-    at = len(text) - text.endswith(end)
+    line_start = len(text) - text.endswith(end)
     for _ in range(lines):
-        if at < 0:
+        if line_start < 0:
             return 0
-        at = text.rfind(end, 0, at)
-    return at + 1
+        line_start = text.rfind(end, 0, line_start)
+    return line_start + 1
 
 
 def find_tail_offset(stream: IO[bytes], size: int, lines: int, end: bytes) -> int:
@@ -141,9 +141,9 @@ def find_tail_offset(stream: IO[bytes], size: int, lines: int, end: bytes) -> in
     while True:
         begin = max(size - length, 0)
         stream.seek(begin)
-        at = _find_tail_start(stream.read(size - begin), lines, end)
-        if at or not begin:
-            return begin + at
+        tail_start = _find_tail_start(stream.read(size - begin), lines, end)
+        if tail_start or not begin:
+            return begin + tail_start
         length *= 4
 
 
@@ -168,18 +168,18 @@ def find_complete_end(input_file: InputFile, end: int, now: float) -> int:
         return end if stream.read(1) == line_end else find_tail_offset(stream, end, 1, line_end)
 
 
-def find_resume_offset(input_file: InputFile, at: int) -> int:
-    """Return where to continue reading if the bytes before `at` were read as whole lines.
+def find_resume_offset(input_file: InputFile, offset: int) -> int:
+    """Return where to continue reading if the bytes before `offset` were read as whole lines.
 
     If the last line has grown since, reading restarts at its beginning, so that the whole line is collected.
     """
     with input_file.open() as stream:
         line_end = detect_line_end(stream.read(HEAD_BYTES))
-        stream.seek(max(at - 1, 0))
+        stream.seek(max(offset - 1, 0))
         around = stream.read(3)
         if line_end in around[:2]:
-            return at
-        return at + 1 if at and around[1:] == b"\r\n" else find_tail_offset(stream, at, 1, line_end)
+            return offset
+        return offset + 1 if offset and around[1:] == b"\r\n" else find_tail_offset(stream, offset, 1, line_end)
 
 
 def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) -> list[int]:
@@ -187,13 +187,13 @@ def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) 
     starts = []
     with input_file.open() as stream:
         for target in targets:
-            at = stream.seek(max(target - 1, 0))
+            offset = stream.seek(max(target - 1, 0))
             while target > 0 and (chunk := stream.read(1 << 16)):
                 if (index := chunk.find(end)) >= 0:
-                    at += index + 1
+                    offset += index + 1
                     break
-                at += len(chunk)
-            starts.append(at)
+                offset += len(chunk)
+            starts.append(offset)
     return starts
 
 
@@ -264,18 +264,18 @@ class LineDecoder:
 
     def get_offset(self) -> int:
         piece = self._piece
-        at = piece.lines.tell()
+        piece_offset = piece.lines.tell()
         if piece.direct:
-            return piece.behind + at
-        if at == len(piece.text):
+            return piece.behind + piece_offset
+        if piece_offset == len(piece.text):
             return piece.behind + len(piece.block)
-        text, byte = piece.known if piece.known[0] <= at else (0, 0)
+        text, byte = piece.known if piece.known[0] <= piece_offset else (0, 0)
         if self._exact:
-            byte += len(piece.text[text:at].encode(self._encoding, "surrogateescape"))
+            byte += len(piece.text[text:piece_offset].encode(self._encoding, "surrogateescape"))
         else:
-            for _ in range(piece.text.count("\n", text, at)):
+            for _ in range(piece.text.count("\n", text, piece_offset)):
                 byte = piece.block.index(self._end, byte) + 1
-        piece.known = (at, byte)
+        piece.known = (piece_offset, byte)
         return piece.behind + byte
 
     def set_mark(self) -> None:
@@ -284,13 +284,13 @@ class LineDecoder:
 
     def rewind(self, lines: int = 0) -> None:
         """Go back to the mark, then forward over `lines` lines. Call `iter_lines` again afterwards."""
-        pieces, at = self._since_mark, self._marked
+        pieces, offset = self._since_mark, self._marked
         for _ in range(lines):
-            while at == len(pieces[0].text):
-                pieces, at = pieces[1:], 0
-            at = pieces[0].text.find("\n", at) + 1 or len(pieces[0].text)
-        self.reread += sum(len(piece.text) for piece in pieces) - at
-        pieces[0].lines.seek(at)
+            while offset == len(pieces[0].text):
+                pieces, offset = pieces[1:], 0
+            offset = pieces[0].text.find("\n", offset) + 1 or len(pieces[0].text)
+        self.reread += sum(len(piece.text) for piece in pieces) - offset
+        pieces[0].lines.seek(offset)
         for piece in pieces[1:]:
             piece.lines.seek(0)
         self._rewound.extendleft(reversed(pieces[1:]))
@@ -301,12 +301,14 @@ class LineDecoder:
         """Skip lines as long as no block contains any of `special`. Returns how many lines are left to skip."""
         while lines:
             piece = self._piece
-            at = piece.lines.tell()
+            piece_offset = piece.lines.tell()
             if any(char in piece.block for char in special if char):
                 return lines
-            available = piece.text.count("\n", at) + (at < len(piece.text) and not piece.text.endswith("\n"))
+            available = piece.text.count("\n", piece_offset) + (
+                piece_offset < len(piece.text) and not piece.text.endswith("\n")
+            )
             if available >= lines:
-                rest = piece.text[at:].split("\n", lines)[lines:]
+                rest = piece.text[piece_offset:].split("\n", lines)[lines:]
                 piece.lines.seek(len(piece.text) - len(rest[0] if rest else ""))
                 return 0
             lines -= available

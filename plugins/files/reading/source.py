@@ -777,10 +777,10 @@ class FileSource(Source[FileOptionsT]):
     def _list_remaining_segments(self, context: CollectContext) -> Iterator[tuple[int, Segment]]:
         """Yield the segments that the shard still has to read, with their numbers."""
         resume = context.resume
-        at, position = resume if isinstance(resume, list | tuple) else (0, resume)
+        segment_index, position = resume if isinstance(resume, list | tuple) else (0, resume)
         for number, (content, start, end) in enumerate(parse_segments(context.shard)):
-            if number >= at:
-                resumed = position is not None and number == at
+            if number >= segment_index:
+                resumed = position is not None and number == segment_index
                 segment = self._find_segment(content, position if resumed else start, end)
                 if resumed and segment.input_file.file.unsplittable:
                     raise self._build_file_changed_error()
@@ -862,6 +862,6 @@ class SliceFinder:
         key = self._read(value)
         if key is None or key[0] != self._domain:
             return 0
-        at = bisect.bisect_right(self._slices, key, key=itemgetter(0)) - 1
-        _, high, index = self._slices[at]
-        return index if at >= 0 and key < high else None
+        rank = bisect.bisect_right(self._slices, key, key=itemgetter(0)) - 1
+        _, high, index = self._slices[rank]
+        return index if rank >= 0 and key < high else None

@@ -185,14 +185,14 @@ class SftpServer:
     def stat_file(self, path: str) -> "SFTPAttrs | None":
         """Describe a file, following links. Returns None if it is missing, or is no regular file."""
         with contextlib.suppress(FileNotFoundError):
-            status = self.call(path, lambda client, at: client.stat(at), "read")
+            status = self.call(path, lambda client, remote_path: client.stat(remote_path), "read")
             return status if stat.S_ISREG(status.permissions or stat.S_IFREG) else None
         return None
 
     def list_entries(self, folder: str) -> "dict[str, SFTPAttrs]":
         """Describe the entries of a folder, without following links. A missing folder has none."""
         with contextlib.suppress(FileNotFoundError):
-            listing = self.call(folder, lambda client, at: client.readdir(at), "listed")
+            listing = self.call(folder, lambda client, remote_path: client.readdir(remote_path), "listed")
             entries = {str(entry.filename): entry.attrs for entry in listing}
             return {name: status for name, status in entries.items() if name not in ("", ".", "..") and "/" not in name}
         return {}
@@ -200,8 +200,8 @@ class SftpServer:
     def open_file(self, path: str, status: "SFTPAttrs", *, may_grow: bool = False) -> IO[bytes]:
         """Open a file for reading. If it no longer has this status, reading raises Retryable."""
 
-        async def read_block(client: "SFTPClient", at: str, start: int, end: int) -> bytes:
-            async with client.open(at, "rb") as file:
+        async def read_block(client: "SFTPClient", remote_path: str, start: int, end: int) -> bytes:
+            async with client.open(remote_path, "rb") as file:
                 data = b""
                 while len(data) < end - start and (more := await file.read(end - start - len(data), start + len(data))):
                     data += more  # type: ignore[operator]  # the file is binary
@@ -212,7 +212,7 @@ class SftpServer:
             return data
 
         def read_range(start: int, end: int) -> bytes:
-            return self.call(path, lambda client, at: read_block(client, at, start, end), "read")
+            return self.call(path, lambda client, remote_path: read_block(client, remote_path, start, end), "read")
 
         return open_range_reader(status.size or 0, read_range)
 
@@ -284,7 +284,7 @@ class SftpFiles(FileLocation):
 
     def list_names(self, limit: int) -> list[str]:
         with translate_read_errors(self._server.base + self._prefix):
-            self._server.call(self._prefix, lambda client, at: client.stat(at), "listed")
+            self._server.call(self._prefix, lambda client, remote_path: client.stat(remote_path), "listed")
         entries = sorted(self._server.list_entries(self._prefix).items())
         return [name + "/" * stat.S_ISDIR(status.permissions or 0) for name, status in entries[:limit]]
 

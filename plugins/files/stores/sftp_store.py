@@ -27,8 +27,8 @@ class SftpStore(FileStore):
         self._prefix = f"{server.path.strip('/')}/".lstrip("/")
 
     def read_file(self, name: str) -> bytes | None:
-        async def read_whole(client: "SFTPClient", at: str) -> bytes:
-            async with client.open(at, "rb") as file:
+        async def read_whole(client: "SFTPClient", remote_path: str) -> bytes:
+            async with client.open(remote_path, "rb") as file:
                 data: bytes = await file.read()
                 return data
 
@@ -37,13 +37,13 @@ class SftpStore(FileStore):
         return None
 
     def create_exclusive(self, name: str, data: bytes) -> bool:
-        async def rename_if_free(client: "SFTPClient", at: str) -> bool:
+        async def rename_if_free(client: "SFTPClient", remote_path: str) -> bool:
             import asyncssh
 
             try:
-                await client.rename(self._server.locate(self._locate(temp)), at)
+                await client.rename(self._server.locate(self._locate(temp)), remote_path)
             except asyncssh.SFTPError:
-                if await client.exists(at):
+                if await client.exists(remote_path):
                     return False
                 raise
             return True
@@ -89,11 +89,11 @@ class SftpStore(FileStore):
         self._server.call(self._locate(folder).rstrip("/"), _make_folders, "written")
 
     def move_file(self, name: str, to: str) -> bool:
-        async def rename(client: "SFTPClient", at: str) -> None:
+        async def rename(client: "SFTPClient", remote_path: str) -> None:
             import asyncssh
 
             try:
-                await client.posix_rename(self._server.locate(self._locate(name)), at)
+                await client.posix_rename(self._server.locate(self._locate(name)), remote_path)
             except asyncssh.SFTPOpUnsupported:
                 problem = "the server cannot replace a file in one step (posix-rename), so records could be lost"
                 raise Permanent(f"{self._server.base}: {problem}; write to another server", code="store") from None
@@ -110,7 +110,7 @@ class SftpStore(FileStore):
     def remove_files(self, names: Iterable[str]) -> None:
         for name in filter(None, names):
             with contextlib.suppress(FileNotFoundError):
-                self._server.call(self._locate(name), lambda client, at: client.remove(at), "removed")
+                self._server.call(self._locate(name), lambda client, remote_path: client.remove(remote_path), "removed")
             for parent in list_removable_parents(name):
                 self._remove_if_empty(parent)
 
@@ -131,11 +131,11 @@ class SftpStore(FileStore):
         return sorted(name for name, status in entries.items() if has_type(status.permissions or stat.S_IFREG))
 
     def _remove_if_empty(self, folder: str) -> None:
-        async def remove(client: "SFTPClient", at: str) -> None:
+        async def remove(client: "SFTPClient", remote_path: str) -> None:
             import asyncssh
 
             with contextlib.suppress(asyncssh.SFTPError):
-                await client.rmdir(at)
+                await client.rmdir(remote_path)
 
         self._server.call(self._locate(folder), remove, "removed")
 
@@ -148,10 +148,10 @@ class SftpStore(FileStore):
     def _upload(self, name: str, file: IO[bytes]) -> None:
         """Create a durable file, with one call for each block. If the disk is full, the file is removed."""
 
-        async def write_block(client: "SFTPClient", at: str) -> None:
+        async def write_block(client: "SFTPClient", remote_path: str) -> None:
             import asyncssh
 
-            async with client.open(at, "r+b" if start else "wb") as target:
+            async with client.open(remote_path, "r+b" if start else "wb") as target:
                 await target.write(block, start)
                 if start + len(block) == size:
                     with contextlib.suppress(asyncssh.SFTPOpUnsupported):
@@ -170,7 +170,7 @@ class SftpStore(FileStore):
 
     def _discard_file(self, name: str) -> None:
         with contextlib.suppress(CollectError, FileNotFoundError):  # report the first error, not this one
-            self._server.call(self._locate(name), lambda client, at: client.remove(at), "removed")
+            self._server.call(self._locate(name), lambda client, remote_path: client.remove(remote_path), "removed")
 
 
 async def _make_folders(client: "SFTPClient", path: str) -> None:

@@ -210,5 +210,5 @@ def _is_on_local_disk(descriptor: int) -> bool:
     number = f"{os.major(device)}:{os.minor(device)}"
     mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
     return not any(
-        at.split()[2] == number and at.partition(" - ")[2].startswith(_NETWORK_FILE_SYSTEMS) for at in mounts
+        mount.split()[2] == number and mount.partition(" - ")[2].startswith(_NETWORK_FILE_SYSTEMS) for mount in mounts
     )

@@ -19,7 +19,9 @@ class PublishedFiles:
         self._folder, self._path = store, path
         self._log = log = read_log(store)
         log.load_pages(store)
-        self._parts = [part for run in log.list_visible_runs() for part in sorted(run.parts, key=lambda at: at.shard)]
+        self._parts = [
+            part for run in log.list_visible_runs() for part in sorted(run.parts, key=lambda commit: commit.shard)
+        ]
         self._single_file = single_file
 
     def open_files(self, *, newest_first: bool = False) -> Iterator[tuple[str, IO[bytes]]]:

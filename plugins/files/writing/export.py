@@ -36,12 +36,12 @@ def read_export_piece(
     path: str,
     folder: str,
     joined: tuple[str, str] | None,
-    at: tuple[int, int],
+    resume_from: tuple[int, int],
     seen: str,
     *,
     is_csv: bool,
 ) -> ExportPiece:
-    """Read from `at`, which is the index of a part and an offset in it. Raises Permanent.
+    """Read from `resume_from`, which is the index of a part and an offset in it. Raises Permanent.
 
     `joined`: the folder and name of the sink's single file, if it has one. `is_csv`: each part has a header.
     """
@@ -50,12 +50,12 @@ def read_export_piece(
         files, hashes = _load_parts(store, folder)
         if joined:
             store, files, hashes = FolderStore(roots, joined[0]), [joined[1]], ["", hashes[-1]]
-        index, offset = at
+        index, offset = resume_from
         if seen and seen != hashes[min(index + (offset > 0), len(files))]:
             raise _CannotExport(_REPLACED, code="replaced")
         if index >= len(files):
             return ExportPiece(b"", None)
-        if at == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
+        if resume_from == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
             raise _CannotExport(
                 f"{path}/{lost} is missing; `collect cluster verify` says what to do about it", code="missing"
             )

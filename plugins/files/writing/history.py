@@ -210,8 +210,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
     async def _open_shard(self, table: str, fields: set[str], *, keeps_columns: bool) -> None:
         self._segment = self._segment or f"{_SEGMENT_PREFIX}{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
         context, shards, sink = self._context, self._shards[table], await self._create_sink(table)
-        sink.keeps_columns = keeps_columns and all(at.sink.keeps_columns for at in shards)
-        shards.append(SegmentShard(sink, fields.union(*(at.fields for at in shards))))
+        sink.keeps_columns = keeps_columns and all(shard.sink.keeps_columns for shard in shards)
+        shards.append(SegmentShard(sink, fields.union(*(shard.fields for shard in shards))))
         if len(shards) == 1:
             await self._check_folder(table, sink)
         run, generation = _name_run(self._segment, len(shards) - 1), self._folders[table]
@@ -324,7 +324,7 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         if not accept:
             return next((f"table {table}: {text}" if table else text for table, text in missing.items() if text), "")
         if _GONE in missing.values():
-            kept = {table: at for table, at in journal.tables.items() if missing.get(table) != _GONE}
+            kept = {table: entry for table, entry in journal.tables.items() if missing.get(table) != _GONE}
             await self._root.use_store(write_journal, replace(journal, sequence=journal.sequence + 1, tables=kept))
         return ""
 
@@ -381,4 +381,6 @@ def _name_run(segment: str, index: int) -> str:
 
 
 def _is_reload(batch: Batch) -> bool:
-    return not isinstance(batch.records, Columns) and any(at.get(CHANGE) == "reload" for at in batch.records[:1])
+    return not isinstance(batch.records, Columns) and any(
+        record.get(CHANGE) == "reload" for record in batch.records[:1]
+    )

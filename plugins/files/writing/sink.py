@@ -184,10 +184,10 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         return OutputFiles(folder, path if file else f"{path}/0{SUFFIXES[cls.format][0]}")
 
     @classmethod
-    def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
+    def export(cls, roots: Roots, path: str, resume_from: tuple[int, int], seen: str) -> ExportPiece:
         folder, file = split_sink_path(path, cls.format)
         joined = (get_parent_path(folder), file) if file else None
-        return read_export_piece(roots, path, folder, joined, at, seen, is_csv=cls.format == "csv")
+        return read_export_piece(roots, path, folder, joined, resume_from, seen, is_csv=cls.format == "csv")
 
     @classmethod
     def discard_run(cls, roots: Roots, path: str, run: str) -> None:
@@ -199,7 +199,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             elif run not in (published.run for published in runs):
                 prefix = f".{to_file_name(run)}~"
                 store.remove_files(
-                    [f"{TEMP_FOLDER}/{at}" for at in store.list_files(TEMP_FOLDER) if at.startswith(prefix)]
+                    [f"{TEMP_FOLDER}/{name}" for name in store.list_files(TEMP_FOLDER) if name.startswith(prefix)]
                 )
                 store.remove_folder(get_run_folder(run))
 

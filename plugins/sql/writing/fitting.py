@@ -181,7 +181,9 @@ class TableFitter(SinkPart):
                     shown = f"{name}: {to_json_value(value)!r:.100}"
                     reasons[index] = f"{shown} would be changed by its column, {declaration:.100}; change the column"
         if reasons:
-            raise RecordsRefused([RecordError(batch.records[at], reasons[at], code="type") for at in sorted(reasons)])
+            raise RecordsRefused(
+                [RecordError(batch.records[index], reasons[index], code="type") for index in sorted(reasons)]
+            )
 
     def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
         """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""

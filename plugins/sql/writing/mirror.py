@@ -166,7 +166,9 @@ class Mirror(SinkPart):
             transfers = await self._prepare_swaps()
             if await self._write_steps(expected, search=False) and (refused := await self._write_steps(expected)):
                 describe = self.db.describe_refusal
-                raise RecordsRefused([RecordError(at.records[0], describe(why), code=why.code) for at, why in refused])
+                raise RecordsRefused(
+                    [RecordError(record.records[0], describe(why), code=why.code) for record, why in refused]
+                )
             self._stored += self._held
             for target in self._steps:
                 await self._claim_rows(target)
@@ -193,10 +195,12 @@ class Mirror(SinkPart):
             if refusals and not search:
                 break
         while search and 0 < len(before := refusals) < MAX_REFUSALS:  # a row may have needed one of another table
-            refusals = [(at, again) for at, old in before for again in await at.write([old.write], search=True)]
+            refusals = [
+                (target, again) for target, old in before for again in await target.write([old.write], search=True)
+            ]
             if len(refusals) == len(before):
                 break
-        if not refusals and (mover := next((at for at, part in writes if RowMove in map(type, part)), None)):
+        if not refusals and (mover := next((target for target, part in writes if RowMove in map(type, part)), None)):
             await mover.drop_scratch_table(MOVED_ROWS)
         if refusals:
             await (self.db.execute("ROLLBACK TO SAVEPOINT collect_part") if was_open else self.roll_back())
@@ -208,7 +212,7 @@ class Mirror(SinkPart):
         """Prepare the writes within the open transaction. Raises Retryable if a table had to be changed for them."""
         self.schemas.may_alter = False
         try:
-            if all([await self.schemas.describe_table(self._name_table(at)) for at in self._steps if at.load]):
+            if all([await self.schemas.describe_table(self._name_table(step)) for step in self._steps if step.load]):
                 return await self._prepare_writes(columnar=columnar)
         except Permanent as error:
             if error.code != "column":
@@ -254,7 +258,10 @@ class Mirror(SinkPart):
                     writes.append((writer, await writer.prepare_page(name, step, columnar=columnar)))
             now = await self.schemas.describe_columns(self._name_table(target))
             if all(
-                at.native == now[field].native for _, part in writes for w in part for field, at in w.columns.items()
+                column.native == now[field].native
+                for _, part in writes
+                for w in part
+                for field, column in w.columns.items()
             ):
                 return writes  # otherwise a later step has changed the type of a column
 

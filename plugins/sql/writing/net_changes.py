@@ -131,7 +131,7 @@ class ChangeWriter(ShardWriter):
         schema, rows, deleted = changes.schema, [*changes.rows.values()], [*changes.deleted.values()]
         if not self._key and self.on_delete != "delete":  # no row can be marked, so the deletes are kept as rows
             merged = changes.rows | changes.deleted
-            return await self._prepare_rows(name, self._copy_batch(schema, [merged[at] for at in sorted(merged)]))
+            return await self._prepare_rows(name, self._copy_batch(schema, [merged[index] for index in sorted(merged)]))
         before = [] if self.on_delete == "delete" else await self._prepare_versions(name, schema, changes.gone.values())
         after = await self._prepare_versions(name, schema, rows)
         deletes = await self._prepare_deletions(name, self._copy_batch(schema, deleted)) if deleted else []
@@ -168,7 +168,9 @@ class ChangeWriter(ShardWriter):
         dropped = (UNCHANGED, PREVIOUS_KEY) if self.stores_change_fields else CHANGE_FIELDS
         copies: Sequence[Record]
         if isinstance(records, Columns):
-            copies = Columns(records.table.drop_columns([at for at in dropped if at in records.table.column_names]))
+            copies = Columns(
+                records.table.drop_columns([name for name in dropped if name in records.table.column_names])
+            )
         else:
             copies = [*map(dict.copy, records)]
             for name in dropped:
@@ -257,9 +259,9 @@ class ChangeWriter(ShardWriter):
     async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
         """Copy rows from `MOVED_ROWS` to their new keys. Each of the `moves` has the old key, and then the new one."""
         db, table = self.db, self.schemas.quote_table(self.get_table(name))
-        generated, key_names = (await self.schemas.read_write_rules(name)).generated, [at.name for at in key]
+        generated, key_names = (await self.schemas.read_write_rules(name)).generated, [column.name for column in key]
         stored = (await self.schemas.describe_columns(self.get_table(name))).values()
-        others = [at.name for at in stored if at.name not in generated and at.name not in key_names]
+        others = [column.name for column in stored if column.name not in generated and column.name not in key_names]
         names = [*key_names, *others]
         async with self._stage_values(table, [*key, *key], moves) as staged:
             selected = [*staged[len(key) :], *map(db.quote_name, others)]
@@ -284,7 +286,7 @@ class ChangeWriter(ShardWriter):
             await super()._apply_delete(write)
             return
         table = self.get_table(write.name)
-        columns, rows = await self._encode_fields(write, [at for at in write.values if at not in CHANGE_FIELDS])
+        columns, rows = await self._encode_fields(write, [name for name in write.values if name not in CHANGE_FIELDS])
         for row in rows:
             if not await self.db.delete_one_row(self.schemas.quote_table(table), [*zip(columns, row, strict=True)]):
                 raise Permanent(f"table {write.name} has no row with the values of this deleted one", code="refused")

@@ -84,7 +84,7 @@ class TableCopy(SinkPart):
             seeks=bool(key)
             and key[0] in (*table.key[:1], *(index.columns[0] for index in table.indexes if index.columns)),
             keeps_old_rows=stored.keeps_old_rows and (self.copy.mode == "append" or self.on_delete == "keep"),
-            added_fields=tuple(column.name for at, column in columns.items() if written and at not in written),
+            added_fields=tuple(column.name for folded, column in columns.items() if written and folded not in written),
             is_shared=is_shared,
             nulled_values=() if self.db.can_store_special(types.Type("date"), "0000-00-00") else ("zero date",),
         )
@@ -138,7 +138,11 @@ class TableCopy(SinkPart):
         if not key or key[0].value_type.kind not in types.INTEGER_RANGES:
             return [join_and([])]
         name, above, up_to = key[0].quoted, selection.above, selection.up_to
-        limits = [SqlCondition(f"{name} {test} {at:d}") for test, at in ((">", above), ("<=", up_to)) if at is not None]
+        limits = [
+            SqlCondition(f"{name} {test} {bound:d}")
+            for test, bound in ((">", above), ("<=", up_to))
+            if bound is not None
+        ]
         has_others = above is not None and up_to is None and (key[0].nullable or not self.db.typed)
         others = f"{name} IS NULL" if self.db.typed else f"typeof({name}) <> 'integer'"
         return [join_or([*limits, SqlCondition(others)]) if has_others else join_and(limits)]
@@ -148,7 +152,9 @@ class TableCopy(SinkPart):
         for key in {repr(key): key for key in keys}.values():
             with contextlib.suppress(ValueError, TypeError, OverflowError):  # no row can have such a key
                 matches.append(join_and(map(self._match_value, columns, key)))
-        return [join_or(matches[at : at + ROWS_PER_STATEMENT]) for at in range(0, len(matches), ROWS_PER_STATEMENT)]
+        return [
+            join_or(matches[start : start + ROWS_PER_STATEMENT]) for start in range(0, len(matches), ROWS_PER_STATEMENT)
+        ]
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         if value is None:
@@ -209,7 +215,7 @@ class TableCopy(SinkPart):
         )
         dropped = CHANGE_FIELDS if self.copy.changes else ()
         marks = {CHANGE: "read"} if dropped and CHANGE in await self.schemas.describe_columns(self.name) else {}
-        records = [{at: value for at, value in row.items() if at not in dropped} | marks for row in rows.records]
+        records = [{name: value for name, value in row.items() if name not in dropped} | marks for row in rows.records]
         schema = Schema(tuple(field for field in rows.schema.fields if field.name not in dropped), tuple(key))
         try:
             writer.validate_records(records)

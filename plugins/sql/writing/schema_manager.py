@@ -213,14 +213,16 @@ class SchemaManager:
 
     async def follow_table(self, name: str, staging: str, fields: Collection[str], key: Sequence[str]) -> None:
         """Give a staging table the types that some columns of the user's table have. `fields`: their folded names."""
-        wanted = {at: column.field for at, column in (await self.describe_columns(name)).items() if at in fields}
+        wanted = {
+            folded: column.field for folded, column in (await self.describe_columns(name)).items() if folded in fields
+        }
         wanted[SHARD_COLUMN] = self._db.choose_column(Field(SHARD_COLUMN, TEXT))
         for _ in range(MAX_ALTER_ATTEMPTS):
             known = index_columns(self._db, table := await self.track_table(staging))
             changes = [
-                replace(column, nullable=known[at].nullable if at in known else column.name not in key)
-                for at, column in wanted.items()
-                if at not in known or (known[at].native != column.native and at != SHARD_COLUMN)
+                replace(column, nullable=known[folded].nullable if folded in known else column.name not in key)
+                for folded, column in wanted.items()
+                if folded not in known or (known[folded].native != column.native and folded != SHARD_COLUMN)
             ]
             if not changes:
                 return

@@ -62,7 +62,7 @@ def check_site_batch(batch: Batch) -> None:
 
 
 def _find_invalid_name(names: Iterable[str]) -> str | None:
-    return next((at for at in names if at != SITE and (at.lower() == SITE or not is_column_name(at))), None)
+    return next((name for name in names if name != SITE and (name.lower() == SITE or not is_column_name(name))), None)
 
 
 def _explain_invalid_name(name: str) -> str:
