@@ -41,7 +41,8 @@ def sort_sites(sites: Iterable[Site]) -> list[Site]:
 
 def summarize_sites(sites: Iterable[Site], task_id: str | None = None) -> SiteSummary:
     """Sum up the sites. With `task_id`, only this task and its sites count."""
-    counts, tasks = Counter[str](), list[SiteTask]()
+    counts = Counter[str]()
+    tasks = list[SiteTask]()
     for site in sites:
         if (own := [task for task in site.tasks if task_id in (None, task.task)]) or task_id is None:
             counts[choose_status(site, own)] += 1

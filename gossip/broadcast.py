@@ -63,7 +63,9 @@ class BroadcastQueue:
 
         dead: the receiver, if this node considers it dead. It then gets no accusations against other members.
         """
-        queue, position, taken = self._queue, 0, list[Broadcast]()
+        queue = self._queue
+        position = 0
+        taken = list[Broadcast]()
         while free_bytes >= MIN_MESSAGE_BYTES and position < len(queue):
             broadcast = queue[position]
             if len(broadcast.encoded) > free_bytes:

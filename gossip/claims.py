@@ -141,7 +141,8 @@ class ClaimHandler:
         """Declare the member dead, since it did not refute in time. The suspicion continues instead if this node's
         own timers are late and no other member has declared the subject dead.
         """
-        core, known = self._core, self._core.table.members[subject]
+        core = self._core
+        known = self._core.table.members[subject]
         if core.health.can_accuse(now) or self._suspicions[subject].reported_dead:
             self._change_state(known, known.incarnation, MemberState.DEAD, now)
             self._contacts.on_member_died(now)

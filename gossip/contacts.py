@@ -70,7 +70,8 @@ class Contacts:
         So the halves of a split mesh meet again soon, while a few members rarely ask for a member that is gone for
         good.
         """
-        core, dead = self._core, self._list_dead_members()
+        core = self._core
+        dead = self._list_dead_members()
         if not dead or core.rng.random() > len(dead) / core.table.live_count:
             return None
         chosen = dead[int(core.rng.random() * len(dead))]

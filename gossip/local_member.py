@@ -29,7 +29,8 @@ class LocalMember:
 
     def set_meta(self, meta: Meta, now: float) -> None:
         """Announce the metadata if it has changed. Raises MetaTooLarge."""
-        encoded, own = encode_meta(meta), self._core.own
+        encoded = encode_meta(meta)
+        own = self._core.own
         if meta != own.meta:
             self._announce_change(msgspec.structs.replace(own, meta=meta), encoded, now)
 
@@ -40,7 +41,8 @@ class LocalMember:
             self._announce_change(msgspec.structs.replace(own, address=address), None, now)
 
     def leave(self, now: float) -> None:
-        core, own = self._core, self._core.own
+        core = self._core
+        own = self._core.own
         core.table.put(msgspec.structs.replace(own, state=MemberState.LEFT, since=now))
         core.broadcast(own.id, Departed(own.id, own.boot, own.incarnation), now)
         core.emit_change(core.own, own.state)
@@ -62,7 +64,8 @@ class LocalMember:
         """Handle a claim that this node is alive. Refutes the claim if its content is wrong, or if its
         incarnation is newer than any that this node has announced.
         """
-        core, own = self._core, self._core.own
+        core = self._core
+        own = self._core.own
         self._boots.on_own_boot_reported(claim.boot, sender, now)
         if claim.boot != own.boot or claim.incarnation < own.incarnation or self.leaving:
             return

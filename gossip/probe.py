@@ -56,11 +56,13 @@ class Prober:
         self._relays: dict[int, Relay] = {}
 
     def start(self, now: float) -> None:
-        core, target = self._core, self._core.table.next_probe_target()
+        core = self._core
+        target = self._core.table.next_probe_target()
         if target is None:
             core.timers.set(("probe", ""), now + core.config.probe_interval)
             return
-        timeout, allowed_time = core.config.probe_timeout, core.config.probe_interval * (core.health.score + 1)
+        timeout = core.config.probe_timeout
+        allowed_time = core.config.probe_interval * (core.health.score + 1)
         self._probe = Probe(next(self._sequences), target.id, now, (allowed_time - timeout) / MAX_PING_RETRIES)
         core.timers.set(("indirect", ""), now + timeout, span=timeout)
         core.timers.set(("verdict", ""), now + allowed_time, span=allowed_time)
@@ -68,7 +70,8 @@ class Prober:
 
     def probe_indirectly(self, now: float) -> None:
         """Ask helpers to ping the target, and ping it again. Called when the probe timeout passes without an Ack."""
-        core, probe = self._core, self._probe
+        core = self._core
+        probe = self._probe
         if probe is None or (target := core.table.members.get(probe.target)) is None:
             return
         helpers = core.table.sample_members(
@@ -82,7 +85,8 @@ class Prober:
 
     def retry_ping(self, now: float) -> None:
         """Ping again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
-        core, probe = self._core, self._probe
+        core = self._core
+        probe = self._probe
         if probe is None or (target := core.table.members.get(probe.target)) is None:
             return
         self._send_ping(probe, target)
@@ -98,7 +102,8 @@ class Prober:
         """Accuse the target, because the interval has ended without an Ack. If the helpers did not even send a
         Nack, the fault may be here, and local health gets worse.
         """
-        core, probe = self._core, self._probe
+        core = self._core
+        probe = self._probe
         if probe is not None:
             core.health.adjust_score(len(probe.helpers) - len(probe.nacks) if probe.helpers else 1)
             target = core.table.members.get(probe.target)
@@ -123,7 +128,8 @@ class Prober:
         """Accept an Ack from the target or from a helper that was asked. An Ack for an earlier probe changes
         nothing.
         """
-        core, probe = self._core, self._probe
+        core = self._core
+        probe = self._probe
         if probe is not None and ack.sequence == probe.sequence:
             if sender == probe.target or sender in probe.helpers:
                 self._end_probe()
@@ -160,7 +166,8 @@ class Prober:
         """Send the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would
         be too late.
         """
-        core, relay = self._core, self._relays[sequence]
+        core = self._core
+        relay = self._relays[sequence]
         if relay.nacked:
             del self._relays[sequence]
             return

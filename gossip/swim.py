@@ -138,7 +138,8 @@ class Swim:
         return core.effects
 
     def _start_timers(self, now: float) -> None:
-        core, config = self._core, self._core.config
+        core = self._core
+        config = self._core.config
         self._started = True
         core.table.put(msgspec.structs.replace(core.own, since=now))
         for kind, interval in (
@@ -249,7 +250,8 @@ class Swim:
 
     def _fire_due_timers(self, now: float) -> None:
         while (timer := self._core.timers.pop(now)) is not None:
-            late, tolerated = now - timer.due, max(MIN_LATE_SECONDS, LATE_SHARE * timer.span)
+            late = now - timer.due
+            tolerated = max(MIN_LATE_SECONDS, LATE_SHARE * timer.span)
             if timer.key[0] in FAILURE_TIMERS and late > tolerated and not timer.postponed:
                 self._postpone_timer(timer, late, now)
             else:
@@ -257,7 +259,8 @@ class Swim:
 
     def _postpone_timer(self, timer: Timer, late: float, now: float) -> None:
         """Postpone a failure timer that fired late. The answer may have arrived in time, so wait as long again."""
-        core, config = self._core, self._core.config
+        core = self._core
+        config = self._core.config
         core.health.record_lag(late, now)
         pause = config.probe_timeout if timer.key[0] == "indirect" else config.probe_interval
         core.timers.set(timer.key, now + pause, span=pause, postponed=True)
@@ -295,7 +298,8 @@ class Swim:
 
     def _run_gossip_round(self, now: float) -> None:
         """Send queued gossip to a few live or recently dead members."""
-        core, config = self._core, self._core.config
+        core = self._core
+        config = self._core.config
         targets = core.table.sample_members(
             config.gossip_fanout,
             lambda peer: (
@@ -311,19 +315,22 @@ class Swim:
             core.timers.set(("gossip", ""), now + config.gossip_interval)
 
     def _run_push_pull(self, now: float) -> None:
-        core, config = self._core, self._core.config
+        core = self._core
+        config = self._core.config
         core.timers.set(("sync", ""), now + config.scale_sync_interval(core.table.live_count))
         for other in core.table.sample_members(1, lambda peer: peer.state is MemberState.ALIVE):
             _send_member_list(core, other.id, other.address, answer=True, now=now)
 
     def _reconnect_dead_member(self, now: float) -> None:
-        core, pause = self._core, self._contacts.get_reconnect_delay()
+        core = self._core
+        pause = self._contacts.get_reconnect_delay()
         core.timers.set(("reconnect", ""), now + pause * (0.75 + 0.5 * core.rng.random()))
         if (target := self._contacts.pick_dead()) is not None:
             _send_member_list(core, *target, answer=True, now=now)
 
     def _heal_partition(self, now: float) -> None:
-        core, dead = self._core, self._contacts.sample_dead_members()
+        core = self._core
+        dead = self._contacts.sample_dead_members()
         for peer in dead:
             core.send(peer.id, peer.address, *self._prober.encode_accusation(peer))
         if dead and self._contacts.is_partition_healing(now):

@@ -58,7 +58,8 @@ class MemberTable:
         """Return up to `count` distinct members that `accept` allows, excluding this node. Tries 3n times (memberlist,
         kRandomNodes).
         """
-        others, chosen = self._others, list[Member]()
+        others = self._others
+        chosen = list[Member]()
         if len(others) <= count:
             return [member for member in map(self.members.__getitem__, others) if accept(member)]
         for _ in range(3 * len(others)):

@@ -41,7 +41,8 @@ class Timers:
         self._current.clear()
 
     def next_deadline(self) -> float | None:
-        heap, current = self._heap, self._current
+        heap = self._heap
+        current = self._current
         while heap:
             timer = heap[0]
             if current.get(timer.key) is timer:

@@ -12,7 +12,8 @@ import psutil
 MAX_LENGTH = 255  # bytes
 WILDCARDS = ("0.0.0.0", "::", "*")  # noqa: S104  these are recognised, not bound
 LOOPBACK = "127.0.0.1"
-PROBE_ADDRESS, PROBE_ADDRESS_V6 = "192.0.2.1", "2001:db8::1"
+PROBE_ADDRESS = "192.0.2.1"
+PROBE_ADDRESS_V6 = "2001:db8::1"
 """Addresses for documentation (RFC 5737, RFC 3849). They stand for any host elsewhere; nothing is sent to them."""
 
 

@@ -100,7 +100,10 @@ class NodeApp:
         salvage: bool = False,
         services: Sequence[type[Service]] = SERVICES,
     ) -> None:
-        self.config, self._join, self._salvage, self._services = config, join, salvage, services
+        self.config = config
+        self._join = join
+        self._salvage = salvage
+        self._services = services
         self.version = distribution_version("collect-node")
         self._exit_stack = AsyncExitStack()
         self._stopping = False
@@ -122,7 +125,8 @@ class NodeApp:
         stack.callback(self._data.close)
         self.quotas.assignments = build_policy(config)
         start = await self._found_or_join_mesh(self._data)
-        self._registry, self._roots = Registry.from_entry_points(), build_roots(config)
+        self._registry = Registry.from_entry_points()
+        self._roots = build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
         self._open_storage(start)
         web = await bind_http(config.http)
@@ -141,9 +145,12 @@ class NodeApp:
 
     def _open_storage(self, start: StartDecision) -> None:
         """Load the identity, the shared records and the state of all tasks from the data directory."""
-        config, folder = self.config, self._data.path
-        self._keys, self.roster = load_node_keys(folder), Roster.load(folder / ROSTER_FILE)
-        self.me, self._boot = self._keys.id, peek_next_boot(folder, compute_boot_floor(time.time()))
+        config = self.config
+        folder = self._data.path
+        self._keys = load_node_keys(folder)
+        self.roster = Roster.load(folder / ROSTER_FILE)
+        self.me = self._keys.id
+        self._boot = peek_next_boot(folder, compute_boot_floor(time.time()))
         self.access = _load_shared_records(AccessTokens, folder)
         self._revisions = _load_shared_records(Revisions, folder)
         self._shared_records = {
@@ -327,7 +334,8 @@ class NodeApp:
         await web.server.serve(app)
 
     def _create_network_checks(self, start: StartDecision) -> None:
-        mesh, others = self.config.mesh, [entry for entry in self.roster.list_entries() if entry.id != self.me]
+        mesh = self.config.mesh
+        others = [entry for entry in self.roster.list_entries() if entry.id != self.me]
         self.isolation = IsolationCheck(
             read_boottime(),
             names=[entry.name for entry in others if not entry.revoked],
@@ -344,7 +352,8 @@ class NodeApp:
 
     def _start_discovery(self, start: StartDecision) -> None:
         """Look for other members: at the given addresses, at their last known ones, and on the local network."""
-        rng, background = random.Random(), self._background
+        rng = random.Random()
+        background = self._background
         addresses = [entry.join for entry in self.roster.list_entries() if entry.join and entry.id != self.me]
         former = FormerAddresses(addresses, rng=rng, is_needed=lambda: not self.isolation.has_met_peer)
         background.spawn_task(
@@ -390,7 +399,8 @@ class NodeApp:
 
     async def _monitor_health(self) -> None:
         """Gossip this node's health, and stop the node if it must not continue."""
-        membership, gossiped = self.membership, None
+        membership = self.membership
+        gossiped = None
         while True:
             if not self._gate.alive or not membership.alive:
                 log.critical("a thread that guards this node has died; the node stops")
@@ -415,7 +425,8 @@ class NodeApp:
 
     async def stop(self, *, leave: bool = True) -> None:
         """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once."""
-        leave, self._stopping = leave and not self._stopping, True
+        leave = leave and not self._stopping
+        self._stopping = True
         if leave:
             self.core.executor.set_paused(paused=True)
             self.core.steward.hand_over_all_slots()

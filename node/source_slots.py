@@ -59,7 +59,8 @@ class SourceReleases:
 
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""
-        table, slot = before.spec["source"], (before.changes and before.changes.slot) or ""
+        table = before.spec["source"]
+        slot = (before.changes and before.changes.slot) or ""
         if (
             (action not in ("cancel", "delete") and not slot)
             or is_companion_name(before.name)

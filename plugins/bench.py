@@ -24,7 +24,8 @@ from collect_node.plugin import (
 from collect_node.plugin.options import about
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
-MAX_CELLS, MAX_BATCH_BYTES = 500_000, 16 << 20
+MAX_CELLS = 500_000
+MAX_BATCH_BYTES = 16 << 20
 """Limits of a batch, whatever the task asks for. This source may run in the node's own process."""
 
 

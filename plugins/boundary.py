@@ -130,7 +130,9 @@ class BoundaryRows:
         if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
-        self.at_cursor, self.at_bound, self.null_cursor = KeyList(), KeyList(), KeyList()
+        self.at_cursor = KeyList()
+        self.at_bound = KeyList()
+        self.null_cursor = KeyList()
         ends = [(self.cursor_group, self.at_cursor)] * (since.value is not None)
         ends += [(self.bound_group, self.at_bound)] * (bound is not None)
         self.groups = [group for group, _ in ends]
@@ -188,14 +190,16 @@ def find_future_limit(now: float) -> str:
 
 def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
     """Decide which rows a run collects by key. `last_state`: that of the previous run."""
-    bound, low = rows.bound_group.value, rows.bound_group.low
-    keys, counts = (
-        (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys()),
-        (rows.at_bound.count, rows.null_cursor.count),
-    )
+    bound = rows.bound_group.value
+    low = rows.bound_group.low
+    keys = (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys())
+    counts = (rows.at_bound.count, rows.null_cursor.count)
     state = BoundaryState(bound, *keys, *counts, low, None if low is None else rows.at_bound.checksum)
-    groups, unidentified, overflowed = list[KeyGroup](), 0, False
-    cursor, previous = ordering.to_sort_key(rows.cursor_group.value), ordering.to_sort_key(last_state.value)
+    groups = list[KeyGroup]()
+    unidentified = 0
+    overflowed = False
+    cursor = ordering.to_sort_key(rows.cursor_group.value)
+    previous = ordering.to_sort_key(last_state.value)
     if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
         collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
         unidentified += _count_unidentified_rows(rows.at_cursor, collected, count)

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, SortKey, get_domain, is_null_marker, to_sort_key
 
-COMMA, POINT = "1.234,5", "1,234.5"
+COMMA = "1.234,5"
+POINT = "1,234.5"
 EPOCHS = {"epoch": 10**9, "epoch_ms": 10**6, "epoch_us": 10**3, "epoch_ns": 1}
 """Units of time since 1970, in nanoseconds."""
 DATE_LAYOUTS = (
@@ -137,7 +138,8 @@ def _translate_layout(name: str) -> str:
     """Translate a layout of `strptime` directives into a regular expression. Raises ValueError."""
     if len(name) > MAX_LAYOUT_LENGTH:
         raise ValueError(f"it is longer than {MAX_LAYOUT_LENGTH} characters")
-    text, seen = "", set()
+    text = ""
+    seen = set()
     for piece in re.findall(r"%.?|[^%]+", name, re.DOTALL):
         if not piece.startswith("%"):
             text += re.escape(piece)

@@ -139,7 +139,8 @@ class NetworkRules:
         self.is_command = is_command
         self.allow = tuple(ipaddress.ip_network(network) for network in allow)
         self.deny = tuple(ipaddress.ip_network(network) for network in deny)
-        self.proxy, self.no_proxy = proxy, tuple(no_proxy)
+        self.proxy = proxy
+        self.no_proxy = tuple(no_proxy)
         self.ca_file = None if ca_file is None else str(ca_file)
         self.max_download = max_download
         self.arguments: dict[str, Any] = {

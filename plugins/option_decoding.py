@@ -173,7 +173,8 @@ def _replace_at_path(data: Any, path: OptionPath, location: str, change: Callabl
     """Return a copy of `data` with `change` applied at the path. Data without that path stays as it is."""
     if not path:
         return change(data, location)
-    step, rest = path[0], path[1:]
+    step = path[0]
+    rest = path[1:]
     if isinstance(data, Mapping):
         keys = [key for key in data if step in (ANY_ITEM, key)]
         changed = {key: _replace_at_path(data[key], rest, _extend_pointer(location, key), change) for key in keys}
@@ -240,9 +241,11 @@ def _report_refused_option(location: str, data: Mapping[str, Any], error: msgspe
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
         return OptionProblem(pointer=location, message=_format_error(error))
-    pointer, value = _extend_pointer(location, cause.field), mask_secrets(data.get(cause.field))
+    pointer = _extend_pointer(location, cause.field)
+    value = mask_secrets(data.get(cause.field))
     if cause.key is not None and isinstance(value, Mapping):
-        pointer, value = _extend_pointer(pointer, cause.key), value.get(cause.key)
+        pointer = _extend_pointer(pointer, cause.key)
+        value = value.get(cause.key)
     return OptionProblem(
         pointer=pointer,
         message=cause.message,
@@ -278,7 +281,8 @@ def _find_nested_problems(
     kind: Any, value: Any, location: str, error: msgspec.ValidationError
 ) -> Iterator[OptionProblem]:
     for part in _split_union(kind):
-        origin, arguments = get_origin(part), get_args(part)
+        origin = get_origin(part)
+        arguments = get_args(part)
         if isinstance(part, type) and issubclass(part, msgspec.Struct) and isinstance(value, Mapping):
             yield from _find_struct_problems(part, value, location, error)
             return

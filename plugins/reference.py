@@ -38,15 +38,18 @@ class TableDoc(NamedTuple):
 def describe_tables(schema: Schema, path: str, definitions: Schema | None = None) -> Iterator[TableDoc]:
     """Describe the options of a JSON Schema, then those of its nested tables."""
     definitions = definitions or schema.get("$defs", {})
-    options, nested = [], {}
+    options = []
+    nested = {}
     for key, field in schema.get("properties", {}).items():
-        nested_path, described = "", field
+        nested_path = ""
+        described = field
         if (part := _find_nested_schema(field, definitions)) is not None:
             nested_path = f"{path}.{key}".lstrip(".")
             nested[nested_path] = part
             described = field if "description" in field else part
         kind = "table" if nested_path else _describe_type(field)
-        default, meaning = _describe_default(schema, key), described.get("description", "")
+        default = _describe_default(schema, key)
+        meaning = described.get("description", "")
         options.append(OptionDoc(key, kind, default, meaning, _format_example(key, field), nested_path))
     yield TableDoc(path, schema.get("description", ""), options)
     for nested_path, part in nested.items():

@@ -34,7 +34,10 @@ class UnknownPlugin(Permanent):
     code = "plugin"
 
     def __init__(self, kind: str, name: str, known: list[str], reason: str | None = None) -> None:
-        self.kind, self.name, self.known, self.reason = kind, name, known, reason
+        self.kind = kind
+        self.name = name
+        self.known = known
+        self.reason = reason
         self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
         super().__init__(f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}")
@@ -194,7 +197,8 @@ class Registry:
 
     def describe_plugin(self, kind: str, name: str) -> PluginInfo:
         entry = self._entries[kind, name]
-        plugin, version = _load_plugin(kind, entry), self.get_version(kind, name)
+        plugin = _load_plugin(kind, entry)
+        version = self.get_version(kind, name)
         if plugin is None:
             return PluginInfo(kind=kind, name=name, version=version, error=entry.error)
         return PluginInfo(

@@ -95,13 +95,15 @@ def build_record_filter(
     `sample`, `layouts`: see `choose_layout`. Without a sample, values that are not in the standard form cannot be
     compared. `new`: no earlier run has seen the records, so all are above the cursor.
     """
-    request, covers = context.request, context.shard.covers
+    request = context.request
+    covers = context.shard.covers
     try:
         if request.range is not None:
             return _build_range_filter(request, covers, sample, layouts, reports=reports)
         if request.since is None:
             return None
-        since, incomparable = request.since, set[Any]()
+        since = request.since
+        incomparable = set[Any]()
         layout = choose_layout(since.field, ordering.get_domain(since.value), sample, layouts)
         if since.value is None or new:
             return RecordFilter(since.field, None, layout)
@@ -125,12 +127,15 @@ def _build_range_filter(
 ) -> RecordFilter:
     """Build the filter. Without `covers`, it selects records that arrived late in the covered part of the range."""
     assert request.range is not None
-    field, bounds, incomparable = request.range.field, (request.range.from_, request.range.to), set[Any]()
+    field = request.range.field
+    bounds = (request.range.from_, request.range.to)
+    incomparable = set[Any]()
     layout = choose_layout(field, ordering.get_domain(bounds[0]), sample, layouts)
     keep = ordering.build_range_filter(*(covers or bounds), read=layout.read, misfits=incomparable)
     whole = ordering.parse_bounds(*(covers or bounds)) == ordering.parse_bounds(*bounds)
     if covers is None and request.ranges:
-        inner, gaps = keep, [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]
+        inner = keep
+        gaps = [ordering.build_range_filter(*gap, read=layout.read) for gap in request.ranges]
         keep = lambda value: inner(value) and not any(gap(value) for gap in gaps)  # noqa: E731
     return RecordFilter(
         field, keep, layout, "the range", incomparable, "outside of the range" if whole else "", reports

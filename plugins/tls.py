@@ -14,7 +14,8 @@ def create_client_context(files: TlsFiles, like: ssl.SSLContext | None = None) -
     """Create a context with these files. It verifies the server and its name, unless `like` does less."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if like is not None:
-        context.check_hostname, context.minimum_version = like.check_hostname, like.minimum_version
+        context.check_hostname = like.check_hostname
+        context.minimum_version = like.minimum_version
         context.verify_mode = like.verify_mode
     load_tls_files(context, files)
     return context

@@ -47,7 +47,9 @@ class SshSession:
     """An SSH session that opens on demand. `rules` must allow the server. `address`: its address, if checked."""
 
     def __init__(self, ssh: SshTunnel, rules: NetworkRules | None, address: str = "") -> None:
-        self._ssh, self._rules, self._address = ssh, rules, address
+        self._ssh = ssh
+        self._rules = rules
+        self._address = address
         self._label = f"the SSH server {ssh.host}:{ssh.port}"
         self._session: asyncio.Task[SSHClientConnection] | None = None
         self._users = 0
@@ -55,7 +57,8 @@ class SshSession:
 
     def close(self) -> None:
         """End the session and its connections. The next use opens a new one."""
-        task, self._session = self._session, None
+        task = self._session
+        self._session = None
         if task is not None and not task.cancel() and (session := _get_open_session(task)) is not None:
             session.close()
 
@@ -281,7 +284,8 @@ class TunnelLoop:
     """Stands in for the event loop of a driver that takes no socket, so that its connections go through the tunnel."""
 
     def __init__(self, tunnel: SocketOpener) -> None:
-        self._tunnel, self._loop = tunnel, asyncio.get_running_loop()
+        self._tunnel = tunnel
+        self._loop = asyncio.get_running_loop()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loop, name)

@@ -74,7 +74,9 @@ class Document:
             for key, value in facts.items():
                 self._map[key] = value
         self._keys.setdefault(author, set()).update(facts)
-        update, self._update = self._update, b""  # it may hold the specs of 500 tasks
+        # it may hold the specs of 500 tasks
+        update = self._update
+        self._update = b""
         parsed = self.last_update = parse_update(update)
         if parsed.client is not None:
             self._clients[author] = (parsed.client, parsed.first + parsed.entries)
@@ -111,7 +113,8 @@ class Document:
 
     def take_last_update(self) -> ParsedUpdate:
         """Return `last_update` and reset it, because it holds a copy of each value of the update."""
-        parsed, self.last_update = self.last_update, _EMPTY
+        parsed = self.last_update
+        self.last_update = _EMPTY
         return parsed
 
     def close(self) -> None:
@@ -161,7 +164,9 @@ class _Reader:
     __slots__ = ("data", "end", "offset")
 
     def __init__(self, data: bytes) -> None:
-        self.data, self.offset, self.end = data, 0, len(data)
+        self.data = data
+        self.offset = 0
+        self.end = len(data)
 
     def read_byte(self) -> int:
         if self.offset >= self.end:
@@ -189,13 +194,17 @@ class _Reader:
 
 
 def _parse_structs(reader: _Reader) -> ParsedUpdate:
-    count, client, first = reader.read_varint(), reader.read_varint(), reader.read_varint()
+    count = reader.read_varint()
+    client = reader.read_varint()
+    first = reader.read_varint()
     if not 0 < count <= MAX_KEYS:
         raise MalformedUpdate(f"{count} entries in one update")
     replaced: set[int] = set()
     items: list[UpdateItem] = []
     for clock in range(first, first + count):
-        info, key, origin = reader.read_byte(), None, -1
+        info = reader.read_byte()
+        key = None
+        origin = -1
         if info == _NEW_KEY:
             if reader.read_byte() != 1 or reader.read_bytes() != _ROOT_BYTES:
                 raise MalformedUpdate("entry outside the root map")
@@ -219,7 +228,8 @@ def _check_delete_set(reader: _Reader, parsed: ParsedUpdate) -> None:
     if clients > 1 or reader.read_varint() != parsed.client:
         raise MalformedUpdate("deletes another client's entries")
     for _ in range(reader.read_varint()):
-        clock, length = reader.read_varint(), reader.read_varint()
+        clock = reader.read_varint()
+        length = reader.read_varint()
         if not 0 < length <= len(parsed.replaced) or not parsed.replaced.issuperset(range(clock, clock + length)):
             raise MalformedUpdate("deletes what it does not replace")
 

@@ -112,14 +112,20 @@ class TaskGroup:
         If they have different numbers of tasks, the additional tasks of the longer one remain.
         """
         if not self.parts:
-            self.segment, self.tenant, self.name, self.created_ms = segment, part.tenant, part.name, part.created_ms
+            self.segment = segment
+            self.tenant = part.tenant
+            self.name = part.name
+            self.created_ms = part.created_ms
         elif part.content != self.content:
             self._record_conflict(self.content, self.created_ms, self.origin)
             self._record_conflict(part.content, part.created_ms, part.origin)
         location = PartLocation(part.created_ms, part.origin, key, segment)
-        first, known_ms = min(self.parts.values(), default=None), self.created_ms
+        first = min(self.parts.values(), default=None)
+        known_ms = self.created_ms
         if first is None or location[:3] < first[:3]:
-            self.created_ms, self.origin, self.key = part.created_ms, part.origin, part.key
+            self.created_ms = part.created_ms
+            self.origin = part.origin
+            self.key = part.key
             self.roots = part.roots
             self.content = part.content
         if part.created_ms != known_ms:

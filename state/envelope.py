@@ -99,7 +99,8 @@ def chunk_by_size(items: Iterable[T], size_of: Callable[[T], int], max_bytes: in
         length = size_of(item)
         if chunk and size + length > max_bytes:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            size = 0
         chunk.append(item)
         size += length
     if chunk:

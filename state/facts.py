@@ -127,7 +127,8 @@ def merge_drop_counts(drops: Drops, other_drops: Drops) -> Drops:
     merged = dict(drops)
     for reason, (count, example, expected) in other_drops.items():
         if len(merged) >= MAX_REASONS and reason not in (*merged, OTHER_REASONS):
-            reason, example = OTHER_REASONS, reason  # noqa: PLW2901
+            example = reason  # noqa: PLW2901
+            reason = OTHER_REASONS  # noqa: PLW2901
         known_count, known_example, known_expected = merged.get(reason, (0, "", expected))
         merged[reason] = (known_count + count, known_example or example, known_expected and expected)
     return merged
@@ -617,7 +618,8 @@ def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragme
     A key ends with a hash of the whole fact and the number of the fragment, so fragments of different facts never mix.
     """
     data = zlib.compress(encode_fact(fact), 1)
-    name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), FRAGMENT_BYTES)
+    name = xxhash.xxh3_64_hexdigest(data)
+    starts = range(0, len(data), FRAGMENT_BYTES)
     for number, start in enumerate(starts):
         yield make_fact_key(key, name, number), FactFragment(len(starts), data[start : start + FRAGMENT_BYTES])
 

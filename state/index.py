@@ -85,7 +85,9 @@ class FactIndex:
         self._add_task_fact(batch.ensure_task(index), parts, fact)
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
-        kind, name, author = parts[0], parts[3], Writer(parts[4])
+        kind = parts[0]
+        name = parts[3]
+        author = Writer(parts[4])
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
         if isinstance(fact, FactFragment) and kind == "s":

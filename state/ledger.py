@@ -68,7 +68,8 @@ class Ledger:
     def __init__(
         self, slot: int, client_id: Callable[[], int], check: model.FactValidator = model.skip_validation
     ) -> None:
-        self.slot, self._check = slot, check
+        self.slot = slot
+        self._check = check
         self.heads: dict[Writer, int] = {}
         self.floors: dict[Writer, int] = {}
         self.uncompacted_bytes = 0
@@ -283,12 +284,15 @@ class Ledger:
         for segment, stored_segment in self._segments.items():
             stored_segment.document.close()
             self._compacted[segment.opener] = max(self._compacted.get(segment.opener, 0), segment.number)
-        self._segments, self._open_segments, self._snapshot_values = {}, {}, kept
+        self._segments = {}
+        self._open_segments = {}
+        self._snapshot_values = kept
         self._locations = {key: location._replace(segment=None) for key, location in self._locations.items()}
         self._recent_parts = {
             key: seq for key, seq in self._recent_parts.items() if seq == _UNKNOWN_SEQ and key in kept
         }
-        self.floors, self.uncompacted_bytes = dict(self.heads), 0
+        self.floors = dict(self.heads)
+        self.uncompacted_bytes = 0
 
     def _prune_bookkeeping(self, kept: Mapping[str, bytes]) -> None:
         self._validated = {key: value for key, value in self._validated.items() if key in kept}
@@ -337,7 +341,8 @@ class Ledger:
         changes = [change for fact in facts if (change := self._merge_fact(fact, ahead)) is not None]
         self.heads.update(ahead)
         self._chains.update({author: snapshot.chains.get(str(author), b"") for author in ahead})
-        self.floors, self._hash = dict(self.heads), None
+        self.floors = dict(self.heads)
+        self._hash = None
         return changes, dropped
 
     def _is_in_snapshot(self, batch: TaskGroup, snapshot: Snapshot) -> bool:

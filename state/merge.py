@@ -189,7 +189,8 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
         _record_edit(state, command, fact)
     match command:
         case Pause():
-            state["paused"], state["paused_by"] = True, fact.by
+            state["paused"] = True
+            state["paused_by"] = fact.by
             state["quarantine"] = command.quarantine or state.get("quarantine", "")
             state["superseded_by"] = command.superseded_by or state.get("superseded_by", "")
         case Resume():
@@ -370,7 +371,8 @@ def list_carried_state(task: TaskFacts, generation: int, revision: int = 0) -> l
     for name, run in task.runs.items():
         if (fact := pick_run_fact(run.facts)) is not None:
             plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
-            plan_notes, published = plan.notes if plan else {}, (fact.origin or name) if fact.published else ""
+            plan_notes = plan.notes if plan else {}
+            published = (fact.origin or name) if fact.published else ""
             states.append(
                 CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
             )
@@ -401,7 +403,8 @@ def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tup
         if carried.generation == generation:
             ranges.update({("", repr(part)): ("", part) for part in carried.covered})
     for name, run in sorted(task.runs.items()):
-        fact, plan = pick_run_fact(run.facts), pick_plan(run)
+        fact = pick_run_fact(run.facts)
+        plan = pick_plan(run)
         if fact is None or plan is None or fact.generation != generation or not fact.published:
             continue
         done = {key for key, ended in run.ended.items() if ended.state == "succeeded"}

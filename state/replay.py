@@ -34,7 +34,8 @@ class LogReplayer(Generic[LocationT]):
     def __init__(
         self, load: Callable[[bytes], EnvelopeId | None], keep: Callable[[EnvelopeId, LocationT], None]
     ) -> None:
-        self._load, self._keep = load, keep
+        self._load = load
+        self._keep = keep
         self._deferred: dict[tuple[int, str], dict[int, tuple[bytes, LocationT]]] = {}
 
     def replay_record(self, data: bytes, location: LocationT) -> None:

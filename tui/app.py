@@ -157,7 +157,8 @@ class TopApp:
         if names is None:
             self.done.set()
         for key in names or ():
-            before, watcher = self.ui, self.watcher
+            before = self.ui
+            watcher = self.watcher
             self.ui, command = handle_key(before, key, watcher.snapshot)
             if _get_query_state(before) != _get_query_state(self.ui):
                 self.wake.set()

@@ -72,7 +72,8 @@ def _render_nodes(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[
 
 
 def _render_sites(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
-    sites, cursor = view.list_shown_sites(snapshot, ui), ui.cursor if ui.focus == "sites" else None
+    sites = view.list_shown_sites(snapshot, ui)
+    cursor = ui.cursor if ui.focus == "sites" else None
     as_of = snapshot.cluster.as_of if snapshot.cluster else ""
     yield render_sites(sites, as_of, height=lines_left - BORDER_LINES, cursor=cursor)
 
@@ -145,7 +146,8 @@ def _render_task_lists(
     snapshot: Snapshot, ui: UiState, states: Mapping[str, int], lines_left: int
 ) -> Iterable[RenderableType]:
     """Render the streams and the shards. If there is room for only one list, it is the one with the focus."""
-    streams, on_streams = view.build_stream_rows(snapshot), ui.focus == "streams"
+    streams = view.build_stream_rows(snapshot)
+    on_streams = ui.focus == "streams"
     stream_lines = min(len(streams), (lines_left + 1) // 2 - BORDER_LINES)
     if lines_left < 2 * (BORDER_LINES + 1):
         stream_lines = max(1, lines_left - BORDER_LINES) if on_streams else 0
@@ -153,5 +155,6 @@ def _render_task_lists(
         yield render_streams(streams, height=stream_lines, cursor=ui.cursor if on_streams else None)
         lines_left -= stream_lines + BORDER_LINES
     if lines_left > 0 or not on_streams:
-        rows, cursor = view.build_shard_rows(snapshot), None if on_streams else ui.cursor
+        rows = view.build_shard_rows(snapshot)
+        cursor = None if on_streams else ui.cursor
         yield render_shards(rows, states, height=lines_left - BORDER_LINES, cursor=cursor)

@@ -124,7 +124,8 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
     """Edit or run the command after `:`. A prefix of a view's name is enough."""
     if key != "enter":
         return replace(ui, command=None if key == "esc" else _edit_text(typed, key))
-    ui, (word, _, value) = replace(ui, command=None), typed.strip().partition(" ")
+    ui = replace(ui, command=None)
+    (word, _, value) = typed.strip().partition(" ")
     if word in SETTINGS and value:
         return _request_confirmation(ui, f"{word}={value.strip()}", snapshot)
     start = replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)

@@ -64,7 +64,8 @@ BORDER_LINES = 3
 """Lines that a list needs in addition to its rows: two borders and the column names."""
 MIN_TEXT_WIDTH = 10
 """Minimum width of a truncated name or note, in characters."""
-WIDE_SCREEN, VERY_WIDE_SCREEN = 120, 170
+WIDE_SCREEN = 120
+VERY_WIDE_SCREEN = 170
 """Terminal widths from which more columns are shown."""
 ROUTE_COLUMN = "source → sink"
 MIN_SCREEN_WIDTHS = {

@@ -202,7 +202,8 @@ class SiteRow(NamedTuple):
 
 def build_header(snapshot: Snapshot, now: float) -> Header:
     """Build the top lines. Before the first response, they say so."""
-    cluster, nodes = snapshot.cluster, snapshot.nodes
+    cluster = snapshot.cluster
+    nodes = snapshot.nodes
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
     alive = sum(node.state == "alive" for node in nodes)
     unhealthy = cluster is None or any(
@@ -441,7 +442,8 @@ def describe_forecast(task: Task) -> dict[str, str]:
     """Return what earlier runs predict, keyed by label."""
 
     def format_band(band: ForecastRange, text: Callable[[float], str]) -> str:
-        low, high = text(band.low), text(band.high)
+        low = text(band.low)
+        high = text(band.high)
         return low if low == high else f"{text(band.expected)} ({low} to {high})"
 
     if (forecast := task.forecast) is None:

@@ -71,7 +71,8 @@ class MeshWatcher:
         self, ui: UiState, states: list[str], name: str | None, wanted: int
     ) -> tuple[dict[str, Task], bool]:
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
-        by_id, unsorted = dict[str, Task](), False
+        by_id = dict[str, Task]()
+        unsorted = False
         for state_group in [states] if states or sort else STATE_ORDER:
             cursor = None
             while (limit := min(PAGE_SIZE, wanted - len(by_id))) > 0:
@@ -79,7 +80,8 @@ class MeshWatcher:
                     state=state_group, name=name, tenant=ui.tenant, sort=sort, limit=limit, cursor=cursor
                 )
                 by_id |= {task.id: task for task in page.items}
-                cursor, unsorted = page.next, unsorted or page.unsorted
+                cursor = page.next
+                unsorted = unsorted or page.unsorted
                 if cursor is None:
                     break
         return by_id, unsorted
@@ -127,7 +129,8 @@ class MeshWatcher:
         on_loss: Callable[[str, str], None] = lambda _ref, _text: None,
     ) -> str:
         """Apply an action. Returns the message to show. `on_loss` gets each task that needs `yes`, and the reason."""
-        done, refused = [], []
+        done = []
+        refused = []
         for ref in refs:
             try:
                 done.append(await self._control_task(action, ref, site, yes=yes))

@@ -162,7 +162,8 @@ class AsyncClient(Connection):
         A string is the name or id of a task. A dict, a `TaskFile` or a `Path` is applied first. See `start_run` and
         `wait` for the other arguments and the exceptions.
         """
-        deadline, tasks = runs.compute_deadline(timeout), list[Task]()
+        deadline = runs.compute_deadline(timeout)
+        tasks = list[Task]()
         if isinstance(task, str):
             tasks = await self.start_run(
                 task, full_refresh=full_refresh, reload=reload, yes=yes, tenant=tenant, timeout=timeout
@@ -203,7 +204,8 @@ class AsyncClient(Connection):
             "accept_new": accept_new,
             "reload": reload,
         }
-        deadline, started = runs.compute_deadline(timeout), list[Task]()
+        deadline = runs.compute_deadline(timeout)
+        started = list[Task]()
         await self._learn_nodes()
         for task in await self.find_tasks(ref, tenant=tenant):
             started.append(
@@ -398,7 +400,8 @@ class AsyncClient(Connection):
         self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
     ) -> AsyncIterator[Task]:
         """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters."""
-        states, cursor = _list_strings(state), None
+        states = _list_strings(state)
+        cursor = None
         while True:
             page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
             for task in page.items:
@@ -841,7 +844,8 @@ class AsyncClient(Connection):
         self, revision: int, *, plan: bool = False, if_match: int | None = None
     ) -> SettingRevision:
         """Restore all settings to their values at `revision`. Revision 0 stands for the defaults."""
-        body, query = {"revision": revision}, {"plan": plan}
+        body = {"revision": revision}
+        query = {"plan": plan}
         return await self.request(
             "POST", "/v1/config/rollback", SettingRevision, json=body, query=query, if_match=if_match
         )
@@ -1147,7 +1151,8 @@ class AsyncClient(Connection):
 
         The nodes read every file of the sinks, so create the client with a long `timeout`.
         """
-        body, query = {"task": task, "plan": plan}, {"tenant": tenant}
+        body = {"task": task, "plan": plan}
+        query = {"tenant": tenant}
         return await self.request("POST", "/v1/retention", list[DeletionReport], json=body, query=query)
 
     async def erase_records(

@@ -124,7 +124,8 @@ class Connection:
         """The arguments of `resolve_target`, unless the caller gave the token itself."""
         if urls is None or token is None:
             target = resolve_target(urls or (), token_file, context)
-            urls, token = target.urls, target.token if token is None else token
+            urls = target.urls
+            token = target.token if token is None else token
         self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in urls]
         self._token = token and token.strip()  # a token that was read from a file ends with a newline
         self._token_urls = () if token else tuple(self._urls)
@@ -200,7 +201,9 @@ class Connection:
         made that change. `unsure` holds the nodes that may have.
         """
         failure: ProblemError | None = None
-        reason, unsure, not_found = "", set[str](), dict[str, ProblemError]()
+        reason = ""
+        unsure = set[str]()
+        not_found = dict[str, ProblemError]()
         deadline = time.monotonic() + (self._retry_period if method != "GET" and len(self._urls) > 1 else 0.0)
         for rounds in itertools.count(1):
             full_disks = 0
@@ -293,7 +296,8 @@ class Connection:
 
     async def download_file(self, path: str, file: Path, *, query: Query) -> None:
         """Write the response to a GET request into `file`. If a node fails midway, start again with the next one."""
-        reason, path = "", path + _format_query(query)
+        reason = ""
+        path = path + _format_query(query)
         for url in self.urls:
             try:
                 with _translate_errors():
@@ -313,7 +317,9 @@ class Connection:
     async def stream_lines(self, method: str, path: str, shape: type[T], *, query: Query) -> AsyncIterator[T]:
         """Yield each JSON line of a long response as a `shape`. Once a node answers, there is no failover."""
         headers = {**self._headers, "Content-Type": "application/json", "Accept": NDJSON}
-        reason, path, begun = "", path + _format_query(query), False
+        reason = ""
+        path = path + _format_query(query)
+        begun = False
         for url in self.urls:
             try:
                 with _translate_errors():
@@ -343,7 +349,8 @@ class Connection:
             Unreachable: No node has answered for three rounds.
 
         """
-        failures, broken = 0, False
+        failures = 0
+        broken = False
         while True:
             url = self._urls[0]
             try:
@@ -360,7 +367,8 @@ class Connection:
                 if isinstance(error, ProblemError) and error.problem.status not in FAILOVER_STATUSES:
                     raise
                 reason = str(error)
-            failures, broken = failures + 1, True
+            failures = failures + 1
+            broken = True
             self._urls = [*(other for other in self._urls if other != url), url]
             if failures >= MIN_ROUNDS * len(self._urls):
                 raise Unreachable(self._urls, reason)

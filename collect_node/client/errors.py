@@ -48,7 +48,8 @@ class ProblemError(ClientError):
     """
 
     def __init__(self, problem: Problem, *, retry_after: float | None = None) -> None:
-        self.problem, self.retry_after = problem, retry_after
+        self.problem = problem
+        self.retry_after = retry_after
         self.code = problem.type.rpartition(":")[2]
         self.remedy = next((item.remedy for item in problem.errors if item.remedy), None)
         text = problem.detail
@@ -95,7 +96,9 @@ class RunFailed(ClientError):
 
     def __init__(self, result: RunResult) -> None:
         super().__init__(result.error)
-        self.result, self.code, self.remedy = result, result.code or result.state, result.remedy
+        self.result = result
+        self.code = result.code or result.state
+        self.remedy = result.remedy
 
 
 class WaitTimeout(ClientError, TimeoutError):
@@ -123,7 +126,8 @@ class CopyFailed(ClientError):
         if result.dead_letters:
             lines.append(f"{result.dead_letters:,} rejected; {result.dead_letters_file} lists the rows and the reasons")
         super().__init__("\n".join(lines))
-        self.result, self.code = result, result.error.code if result.error else "dead-letters"
+        self.result = result
+        self.code = result.error.code if result.error else "dead-letters"
         self.remedy = next((line.partition("; ")[2] for line in lines if "; " in line), None)
 
 

@@ -35,10 +35,13 @@ OnProgress = Callable[[RunResult], object]
 
 async def poll_mesh(read: Callable[[], Awaitable[T]], last: T) -> AsyncGenerator[tuple[T, str | None], None]:
     """Yield the answer of `read` again and again. For a while, an outage yields the `last` answer and the error."""
-    last_answer, delay = monotonic(), POLL_INTERVAL / 16
+    last_answer = monotonic()
+    delay = POLL_INTERVAL / 16
     while True:
         try:
-            last, outage, last_answer = await read(), None, monotonic()
+            last = await read()
+            outage = None
+            last_answer = monotonic()
         except (Unreachable, ProblemError) as error:
             is_final = isinstance(error, ProblemError) and error.problem.status < 500 and error.code != "no-such-run"
             if is_final or monotonic() - last_answer > RESPONSE_TIMEOUT:
@@ -53,8 +56,10 @@ class _AwaitedRun:
     """The run that counts for one task. `view` is the task, with the state of that run in place of its own."""
 
     def __init__(self, task: Task) -> None:
-        self._run_id, self._earlier_run = task.started_run, task.run
-        self.view, self._is_final = task, False
+        self._run_id = task.started_run
+        self._earlier_run = task.run
+        self.view = task
+        self._is_final = False
         self._update(task)
 
     async def refresh(self, read: ReadTask) -> Task:
@@ -152,7 +157,8 @@ def summarize_runs(tasks: Sequence[Task]) -> RunResult:
     if spans := [
         (run.started_at, run.finished_at or task.as_of) for task in tasks if (run := task.run) and run.started_at
     ]:
-        start, end = min(start for start, _ in spans), max(end for _, end in spans)
+        start = min(start for start, _ in spans)
+        end = max(end for _, end in spans)
         result.seconds = max(0.0, (dt.datetime.fromisoformat(end) - dt.datetime.fromisoformat(start)).total_seconds())
     if result.state in TERMINAL and result.state != "succeeded":
         _, result.code, result.remedy = _explain_failure(tasks[states.index(result.state)])
@@ -178,7 +184,8 @@ def _list_stream_results(task: Task) -> list[StreamResult]:
 
 def _explain_failure(task: Task) -> tuple[str, str, str | None]:
     """Return the error, the code and the remedy of a run that did not succeed. In an error, a remedy follows "; "."""
-    run, ref = task.run, (task.tenant == "default" and task.name) or task.id
+    run = task.run
+    ref = (task.tenant == "default" and task.name) or task.id
     if task.state == "cancelled":
         return "the run was cancelled", "cancelled", None
     if task.state == "paused":

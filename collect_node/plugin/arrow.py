@@ -116,7 +116,8 @@ def list_python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     if own.kind not in (*types.NESTED_KINDS, *types.TIMED_KINDS) and column.type == to_arrow_type(own):
         with contextlib.suppress(OverflowError, ValueError):  # a date after the year 9999
             return list(column.to_pylist())
-    convert, converter = build_converter(own), ColumnConverter(parse_json=False)
+    convert = build_converter(own)
+    converter = ColumnConverter(parse_json=False)
     values = (value for chunk in _list_chunks(column) for value in converter.convert_column(chunk))
     return [None if value is None else convert(value) for value in values]
 
@@ -182,7 +183,8 @@ def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.Data
             for child in target.children
         ]
         return pa.StructArray.from_arrays(children, fields=list(arrow_type), mask=mask)
-    offsets, items = [0], list[Any]()
+    offsets = [0]
+    items = list[Any]()
     for value in values:
         items += value or ()
         offsets.append(len(items))
@@ -271,7 +273,9 @@ def _are_plain_digits(texts: pa.ChunkedArray, min_digits: int, max_digits: int) 
 
 def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
     """Parse amounts with exactly the decimals of the type as integers, which is twice as fast."""
-    precision, scale, arrow_type = target.precision or 0, target.scale, to_arrow_type(target)
+    precision = target.precision or 0
+    scale = target.scale
+    arrow_type = to_arrow_type(target)
     if 0 < scale < precision <= 38:
         marks = pc.binary_slice(texts.cast(pa.binary()), -scale - 1, -scale)
         if pc.all(pc.equal(marks, pa.scalar(b".", pa.binary()))).as_py():

@@ -47,7 +47,8 @@ class ColumnConverter:
 
         `wrapped`: the same column with its INT96 values read as nanoseconds, if it has any.
         """
-        kind, types = column.type, pa.types
+        kind = column.type
+        types = pa.types
         if not column:
             return []
         if types.is_dictionary(kind):

@@ -331,11 +331,14 @@ class RecordSource(Source[OptionsT]):
                 checksum.update(to_json(await anext(records, None)))
             if count and checksum.hexdigest() != stored_checksum:
                 self.context.log("the source has changed since the interruption; all its records are read again")
-                restarts, count, checksum = restarts + 1, 0, hashlib.blake2b(digest_size=16)
+                restarts = restarts + 1
+                count = 0
+                checksum = hashlib.blake2b(digest_size=16)
                 await stack.aclose()
                 records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
             while True:
-                copies, encoded = list[Record](), []
+                copies = list[Record]()
+                encoded = []
                 batch = Batch("", copies, position, None)
                 async for record in records:
                     encoded.append(_encode_record(record))
@@ -486,7 +489,8 @@ class _TableRouter(AppendSink[Any]):
     """Writes each batch to the sink of its table, which is opened with its first records."""
 
     def __init__(self, create_sink: Callable[[str], Awaitable[Sink]], *, typed: bool) -> None:
-        self._create_sink, self._sinks = create_sink, dict[str, Sink]()
+        self._create_sink = create_sink
+        self._sinks = dict[str, Sink]()
         self.typed = typed  # type: ignore[misc]  # it depends on the sinks
 
     async def write(self, batch: Batch) -> None:

@@ -18,8 +18,12 @@ from typing import Any, Literal
 
 import msgspec
 
-CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY = "_change", "_changed_at", "_unchanged", "_previous_key"
-TABLE, SEQUENCE = "_table", "_sequence"
+CHANGE = "_change"
+CHANGED_AT = "_changed_at"
+UNCHANGED = "_unchanged"
+PREVIOUS_KEY = "_previous_key"
+TABLE = "_table"
+SEQUENCE = "_sequence"
 CHANGE_FIELDS = (CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY)
 
 

@@ -18,7 +18,8 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.types import Schema, TimeUnit
 from collect_node.plugin.values import to_json_value
 
-BATCH_RECORDS, BATCH_BYTES = 50_000, 4 << 20
+BATCH_RECORDS = 50_000
+BATCH_BYTES = 4 << 20
 """A good size for the batches of `Comparable.read_copy`."""
 HISTORY_OBSTACLE = "it holds a history of changes, not the rows of the source; compare a sink that holds a mirror"
 

@@ -479,7 +479,8 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
             value = value.isoformat()
         if not self.before:
             return value is not None and to_text(value) in self.values
-        key, bound = ordering.to_sort_key(value), ordering.to_sort_key(self.before)
+        key = ordering.to_sort_key(value)
+        bound = ordering.to_sort_key(self.before)
         return key is not None and bound is not None and key[0] == ordering.INSTANT and key < bound
 
     def occurs_in_checkpoint(self, position: Any, cursor: Any = None) -> bool:

@@ -162,10 +162,15 @@ class SchemaEvolution:
         fold_case: Callable[[str], str] = str,
         is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
     ) -> None:
-        self._context, self._choose_field, self._on_special = context, choose_field, on_special
-        self._overrides, self._fixed, self._fold_case = overrides or {}, fixed, fold_case
+        self._context = context
+        self._choose_field = choose_field
+        self._on_special = on_special
+        self._overrides = overrides or {}
+        self._fixed = fixed
+        self._fold_case = fold_case
         self._columns = {fold_case(column.name): column for column in stored.fields}
-        self._has_destination, self._is_verbatim = bool(stored.fields), is_verbatim
+        self._has_destination = bool(stored.fields)
+        self._is_verbatim = is_verbatim
         self._key = key
         self._source_names: set[str] = set()
         self._declared = Schema()
@@ -194,7 +199,8 @@ class SchemaEvolution:
         self._changed_values = {}
         self._require_distinct_columns(table.column_names)
         for index, name in enumerate(table.column_names):
-            column, own = self.get_column(name), fields[name].type
+            column = self.get_column(name)
+            own = fields[name].type
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
             needs_rows = self._parses_json(fields[name], column) or self._converts_text_key(name, fields[name], column)
             cast = None if is_json_form or needs_rows else self._cast_column(table[name], fields[name], column)
@@ -233,7 +239,8 @@ class SchemaEvolution:
 
         """
         fields = self._adopt_declared_fields(batch.schema)
-        columns, errors = transpose_records(batch.records), dict[int, str]()
+        columns = transpose_records(batch.records)
+        errors = dict[int, str]()
         self._source_names.update(columns)
         if len(columns) + len(self._columns) > MAX_FIELDS < len({*map(self._fold_case, columns), *self._columns}):
             reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
@@ -413,7 +420,8 @@ class SchemaEvolution:
         # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
         is_plain = own in (None, column.type) or column.type.kind == "text"
         decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
-        converted, misfits = list[Any](), dict[int, str]()
+        converted = list[Any]()
+        misfits = dict[int, str]()
         for value in values:
             try:
                 decoded = value if value is None or decode is None else decode(value)

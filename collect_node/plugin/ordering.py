@@ -55,7 +55,8 @@ MAX_CACHED_VALUES = 1 << 16
 """Distinct values that a predicate caches: the hours of seven years. More would only cost memory."""
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
+MIN_SECONDS = -62_135_596_800
+MAX_SECONDS = 253_402_300_799
 """Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""
 _INSTANT = re.compile(
     r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII
@@ -102,9 +103,12 @@ class LongNumber(float):
         number.digits = digits
         return number
 
-    __lt__, __le__ = _build_comparison(operator.lt), _build_comparison(operator.le)
-    __gt__, __ge__ = _build_comparison(operator.gt), _build_comparison(operator.ge)
-    __eq__, __ne__ = _build_comparison(operator.eq), _build_comparison(operator.ne)
+    __lt__ = _build_comparison(operator.lt)
+    __le__ = _build_comparison(operator.le)
+    __gt__ = _build_comparison(operator.gt)
+    __ge__ = _build_comparison(operator.ge)
+    __eq__ = _build_comparison(operator.eq)
+    __ne__ = _build_comparison(operator.ne)
 
     def __hash__(self) -> int:
         return hash(self.digits)
@@ -225,7 +229,8 @@ def from_sort_key(key: SortKey) -> Any:
 
 def parse_bounds(from_: Any, to: Any) -> tuple[SortKey, SortKey]:
     """Return the sort keys of both ends of a range. Raises ValueError if they differ in domain or are reversed."""
-    low, high = to_sort_key(from_), to_sort_key(to)
+    low = to_sort_key(from_)
+    high = to_sort_key(to)
     if low is None or high is None:
         name, value = ("from", from_) if low is None else ("to", to)
         raise ValueError(f"{name} is {value!r}; it must be an instant (RFC 3339), a number or text")
@@ -315,7 +320,8 @@ def _build_cached_filter(
 
 def pick_higher(first: Any, second: Any) -> Any:
     """Return the higher of two values in the total order, or the first if they tie. Values in no domain are lowest."""
-    low, high = to_sort_key(first), to_sort_key(second)
+    low = to_sort_key(first)
+    high = to_sort_key(second)
     if high is None:
         return first if low is not None else None
     return first if low is not None and low >= high else second
@@ -360,7 +366,8 @@ def _build_stepper(low: SortKey, step: str | float) -> Callable[[SortKey, int], 
     match = _STEP.fullmatch(step.strip()) if isinstance(step, str) else None
     if match is None:
         raise ValueError(f'step {step!r} does not fit a range of instants; give one like "1d", "2h" or "month"')
-    amount, unit = match[1], match[2]
+    amount = match[1]
+    unit = match[2]
     if unit in _SECONDS and amount and float(amount) > 0:
         length = round(float(amount) * _SECONDS[unit] * 10**9)
         return lambda _, count: (INSTANT, start + count * length)
@@ -378,7 +385,9 @@ def _find_next_border(nanoseconds: int, unit: str, multiple: int) -> int:
     """
     days = nanoseconds // (86_400 * 10**9)
     if unit in _DAYS:
-        size, shift = _DAYS[unit] * multiple, 3 if unit == "week" else 0  # 1970-01-01 was a Thursday
+        # 1970-01-01 was a Thursday
+        size = _DAYS[unit] * multiple
+        shift = 3 if unit == "week" else 0
         return ((days + shift) // size * size + size - shift) * 86_400 * 10**9
     size = _MONTHS[unit] * multiple
     moment = EPOCH + timedelta(days=days)
@@ -430,7 +439,8 @@ class MaxValue(NamedTuple):
                 text = max(text, value)
             texts, others = (texts + 1, others) if key[0] == STRING else (texts, others + 1)
             if top is None or key > top:
-                best, top = value, key
+                best = value
+                top = key
         return MaxValue(best, text, texts, others)
 
     def include_cursor(self, reported: Any) -> "MaxValue":
@@ -464,7 +474,8 @@ def merge_reported(known: Any, reported: Any) -> Any:
 
     A marker for a missing value never replaces a value of another domain just because it is newer.
     """
-    old, new = to_sort_key(known), to_sort_key(reported)
+    old = to_sort_key(known)
+    new = to_sort_key(reported)
     differ = old is not None and new is not None and old[0] != new[0]
     return reported if differ and (is_text_cursor(reported) or not is_text(reported)) else pick_higher(known, reported)
 

@@ -44,7 +44,8 @@ from collect_node.plugin.capabilities import Verifiable
 from collect_node.plugin.tree import Tree
 
 TASK_ID = "contract"
-FIRST_RUN, SECOND_RUN = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z"
+FIRST_RUN = "2026-01-01T00:00:00Z"
+SECOND_RUN = "2026-01-02T00:00:00Z"
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
@@ -292,7 +293,8 @@ class _SourceSuite:
     ) -> list[Batch]:
         """Collect a shard. `acknowledged`: how many batches the sinks have stored."""
         source = await self._create_source()
-        position, batches = resume, []
+        position = resume
+        batches = []
         context = CollectContext(request=self._request, shard=plan, resume=resume, batch_records=size)
         async for batch in source.collect(context):
             assert _is_same_position(batch.start, position), (
@@ -434,7 +436,8 @@ class _SinkSuite:
         sink, position = await self.open_sink()
         if self._make().effect is Effect.EXACTLY_ONCE:
             assert position == 30, f"open: the position is {position!r}; the last commit stored 30"
-            count, cursor = self.checkpoint.committed_records, self.checkpoint.max_cursor
+            count = self.checkpoint.committed_records
+            cursor = self.checkpoint.max_cursor
             is_complete = None not in (count, cursor)
             assert is_complete or not isinstance(sink, Verifiable), "open: the checkpoint is incomplete"
             assert count in (None, 25), f"open: committed_records is {count}; the sink stored 25 records"
@@ -472,7 +475,8 @@ class _SinkSuite:
 
     async def check_second_run(self) -> None:
         """Check that a later run appends its records, replaces the previous run, or replaces those with its keys."""
-        old, new = self.records[:20], [{**record, "text": "new"} for record in self.records[10:30]]
+        old = self.records[:20]
+        new = [{**record, "text": "new"} for record in self.records[10:30]]
         kept = {"append": old, "replace": [], "upsert": old[:10]}[self._target.mode]
         for run, records, expected in ((FIRST_RUN, old, old), (SECOND_RUN, new, kept + new)):
             sink, _ = await self.open_sink(run)

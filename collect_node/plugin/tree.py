@@ -56,7 +56,8 @@ class OpenFolder:
 
     def close(self) -> None:
         """Close the folder's descriptor. A second call does nothing."""
-        descriptor, self.descriptor = self.descriptor, -1
+        descriptor = self.descriptor
+        self.descriptor = -1
         if descriptor >= 0:
             os.close(descriptor)
 
@@ -118,7 +119,8 @@ class Tree:
     """
 
     def __init__(self, root: Path, private: Sequence[Path] = ()) -> None:
-        self.root, self._private = root, private
+        self.root = root
+        self._private = private
 
     def open(self, path: str) -> IO[bytes]:
         """Open an ordinary file for unbuffered reading."""

@@ -126,8 +126,13 @@ class Schema(msgspec.Struct, frozen=True, cache_hash=True):
         return {field.name: field for field in self.fields}
 
 
-NULL, BOOLEAN, INT64, FLOAT64 = Type("null"), Type("boolean"), Type("int64"), Type("float64")
-DECIMAL, TEXT, JSON = Type("decimal"), Type("text"), Type("json")
+NULL = Type("null")
+BOOLEAN = Type("boolean")
+INT64 = Type("int64")
+FLOAT64 = Type("float64")
+DECIMAL = Type("decimal")
+TEXT = Type("text")
+JSON = Type("json")
 
 
 def build_list_type(item: Type) -> Type:
@@ -160,7 +165,8 @@ def parse_type(text: str) -> Type:
 
 def _parse_tokens(tokens: Iterator[str], depth: int) -> tuple[Type, str]:
     """Parse one type. Also returns the token after it."""
-    word, token = next(tokens), next(tokens)
+    word = next(tokens)
+    token = next(tokens)
     kind = _ALIASES.get(word, word)
     if kind in NESTED_KINDS and token == "<" and depth:  # noqa: S105 -- not a password
         return _parse_children(kind, tokens, depth), next(tokens)
@@ -174,7 +180,8 @@ def _parse_tokens(tokens: Iterator[str], depth: int) -> tuple[Type, str]:
 
 
 def _parse_children(kind: str, tokens: Iterator[str], depth: int) -> Type:
-    children, separator = [], ","
+    children = []
+    separator = ","
     while separator == ",":
         name = next(tokens) if kind == "struct" else "item"
         if kind == "struct" and next(tokens) != ":":

@@ -178,7 +178,8 @@ def _convert_boolean(_: Type, value: Any) -> bool:
 
 
 def _convert_integer(target: Type, value: Any) -> int:
-    number, (low, high) = _to_number(value), INTEGER_RANGES[target.kind]
+    number = _to_number(value)
+    (low, high) = INTEGER_RANGES[target.kind]
     if is_special_number(number) or not low <= number <= high:
         raise ValueError("it is out of range")
     if number != int(number):
@@ -312,9 +313,11 @@ def _refuse_value(_: Type, value: Any) -> None:
 
 def _build_array_converter(target: Type, convert_list: Converter, on_special: SpecialHandler) -> Converter:
     """Treat a list with other dimensions than its type as special. An array of PostgreSQL may have any number."""
-    item, dimensions = target, 0
+    item = target
+    dimensions = 0
     while item.kind == "list":
-        item, dimensions = item.children[0].type, dimensions + 1
+        item = item.children[0].type
+        dimensions = dimensions + 1
     if item.kind in types.NESTED_KINDS:
         return convert_list
     convert_item = build_converter(item, on_special)
@@ -323,9 +326,11 @@ def _build_array_converter(target: Type, convert_list: Converter, on_special: Sp
         return [*map(convert_items, value)] if type(value) is list else _apply_unless_null(convert_item, value)
 
     def convert_array(value: Any) -> Any:
-        first, depth = value, 0
+        first = value
+        depth = 0
         while type(first) is list and first:
-            first, depth = next((part for part in first if part is not None), None), depth + 1
+            first = next((part for part in first if part is not None), None)
+            depth = depth + 1
         if item.kind == "json" and type(first) is not JsonText:  # in the JSON form, an item may itself be a list
             return convert_list(value)
         if depth > dimensions or (0 < depth < dimensions and not isinstance(first, list | tuple | JsonText | None)):

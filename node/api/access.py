@@ -35,7 +35,8 @@ class TokenClients:
         """Return the owner of this token, or None if the text is not an access token. Raises Refused 401."""
         if not text.startswith(PREFIX):
             return None
-        now, key = time.time(), hash_access_token(text)
+        now = time.time()
+        key = hash_access_token(text)
         record = self._tokens.get(key)
         if record is None or not record.is_valid(now):
             raise build_refusal(

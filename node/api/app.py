@@ -132,7 +132,9 @@ def create_app(
         headers.setdefault("Cache-Control", "no-store")
 
     app = web.Application(middlewares=[build_middleware(limits, guards, response_hooks)], client_max_size=MAX_BODY)
-    app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = ApiContext(node_id=node_id), limits, Sessions()
+    app[CONTEXT] = ApiContext(node_id=node_id)
+    app[CONNECTIONS] = limits
+    app[SESSIONS] = Sessions()
     app.on_response_prepare.append(add_headers)
     app.on_shutdown.append(_on_shutdown)
     app[ROUTES] = {

@@ -53,7 +53,9 @@ class ApiToken:
         self, data_dir: Path, given: Path | None, key: Callable[[], ClusterKey], bearers: TokenClients
     ) -> None:
         self.path = given or data_dir / TOKEN_FILE
-        self._token_file, self._key, self._bearers = given, key, bearers
+        self._token_file = given
+        self._key = key
+        self._bearers = bearers
         self._value = ""
         self._next_warning_at = 0.0
         self._reload_token()

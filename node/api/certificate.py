@@ -29,7 +29,9 @@ class Certificate:
     """
 
     def __init__(self, cert: Path, key: Path, section: str = "http") -> None:
-        self._cert, self._key, self._section = cert, key, section
+        self._cert = cert
+        self._key = key
+        self._section = section
         self._seen = self._read_file_stamps()
         self.context = self._newest = load_tls(cert, key, section)
         self.context.sni_callback = self._use_newest_context

@@ -81,7 +81,8 @@ class HttpServer:
     async def stop(self) -> None:
         """Give requests at most `SHUTDOWN_TIMEOUT` seconds to finish. Stopping twice is harmless."""
         self._server.close()
-        runner, self._runner = self._runner, None
+        runner = self._runner
+        self._runner = None
         if runner is not None:
             await runner.cleanup()
 

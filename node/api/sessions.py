@@ -70,7 +70,8 @@ class Sessions:
 
     def _resolve_session(self, request: web.Request) -> str:
         cookie = request.cookies.get(get_cookie_name(request), "")
-        session, now = self._open.get(cookie), read_boottime()
+        session = self._open.get(cookie)
+        now = read_boottime()
         sent = request.headers.get(HEADER, "").encode("utf-8", "surrogateescape")
         if session is None or now >= session.until or not hmac.compare_digest(sent, session.page_half.encode()):
             return ""

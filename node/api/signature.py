@@ -94,7 +94,8 @@ class RequestSignature:
             elif shape in _INJECTED:
                 self._computed[name] = _INJECTED[shape]
             elif name != "self":
-                has_default, wire_name = argument.default is not argument.empty, marker.name or name
+                has_default = argument.default is not argument.empty
+                wire_name = marker.name or name
                 param = dataclasses.replace(
                     marker,
                     about=descriptions.get(name, marker.about),

@@ -39,7 +39,9 @@ class BackupReplay:
     """
 
     def __init__(self, store: BackupStore, identities: Sequence[str], at_ms: int) -> None:
-        self._store, self._identities, self.at_ms = store, identities, at_ms
+        self._store = store
+        self._identities = identities
+        self.at_ms = at_ms
         self.batches: dict[tuple[int, str], dict[str, StoredFact]] = {}
         self.last: dict[str, BackupObject] = {}
         self.shared: dict[str, tuple[int, bytes]] = {}
@@ -53,7 +55,8 @@ class BackupReplay:
         self._mesh = mesh
         days = [day for day in list_backup_days(self._store, mesh) if day <= objects.format_day(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.list_objects(f"{mesh}/{day}")}
-        lengths, latest = _find_series_lengths(listed), f"{mesh}/{objects.format_series_time(self.at_ms)}~"
+        lengths = _find_series_lengths(listed)
+        latest = f"{mesh}/{objects.format_series_time(self.at_ms)}~"
         reached = {
             series_name
             for series_name in sorted(lengths)
@@ -207,7 +210,8 @@ def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
         return changed
 
     digest = hash_task_name(history.group.tenant, name)
-    batch, facts = derive_batch_name(digest), []
+    batch = derive_batch_name(digest)
+    facts = []
     for kept in history.ledger.iter_facts():
         fact = model.decode_fact(kept.key, kept.value)
         if isinstance(fact, SubmitPart):

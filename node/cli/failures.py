@@ -6,7 +6,11 @@ import msgspec
 
 from collect_node.schema.tasks import Problem
 
-OK, FAILED, USAGE, PARTLY, UNREACHABLE = 0, 1, 2, 3, 4
+OK = 0
+FAILED = 1
+USAGE = 2
+PARTLY = 3
+UNREACHABLE = 4
 
 
 class CommandError(Exception):

@@ -132,11 +132,13 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
     """
     from node.execution.host.secrets import build_connection_variable
 
-    sink, sinks = task.get("sink"), task.get("sinks")
+    sink = task.get("sink")
+    sinks = task.get("sinks")
     tables = [task.get("source"), *(sink if isinstance(sink, list) else [sink])]
     tables += sinks.values() if isinstance(sinks, dict) else ()
     names = {name for table in tables if isinstance(table, dict) and isinstance(name := table.get("connection"), str)}
-    owner, variables = str(task.get("tenant", "default")), dict[str, str]()
+    owner = str(task.get("tenant", "default"))
+    variables = dict[str, str]()
     for name in sorted(names):
         if (connection := find_connection(name, owner)) is not None:
             info = replace(connection.info, tenant=tenant or owner)

@@ -204,7 +204,8 @@ def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
     url.host = url.pop_parameter("host") or url.host or get("PGHOST", "")
     url.port = url.pop_parameter("port") or url.port or get("PGPORT", "")
     database = url.pop_parameter("dbname") or unquote(url.path[1:]) or get("PGDATABASE") or url.user
-    url.path, port = f"/{quote(database, safe='')}", url.port or "5432"
+    url.path = f"/{quote(database, safe='')}"
+    port = url.port or "5432"
     names = [url.host or "localhost"]
     if url.host.startswith("/") or not (url.host or is_tunneled):
         folders = [url.host] if url.host else POSTGRESQL_SOCKET_FOLDERS
@@ -331,7 +332,8 @@ def _complete_http(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec
     headers = spec.options.get("headers", {})
     if "auth" in spec.options or not isinstance(headers, dict) or "authorization" in map(str.lower, headers):
         return spec
-    user, password = unquote(match["user"] or ""), spec.password or unquote(match["password"] or "")
+    user = unquote(match["user"] or "")
+    password = spec.password or unquote(match["password"] or "")
     if not password and (server := _SERVER.fullmatch(match["server"])):
         user, saved = _read_netrc(server["host"].strip("[]"), user)
         password = saved or ""

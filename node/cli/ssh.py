@@ -58,7 +58,8 @@ def complete_sftp_login(
     `is_stored`: it is for a named connection, which never takes the caller's default key.
     """
     try:
-        ssh, table = parse_sftp_url(url)[0], dict(given)
+        ssh = parse_sftp_url(url)[0]
+        table = dict(given)
     except InvalidOption as error:
         raise UsageError(f"the address {error.message}; write it as sftp://user@host/folder") from None
     table["host_key"] = _choose_host_keys(ssh, table.get("host_key") or os.environ.get("SSH_HOST_KEY"))
@@ -92,7 +93,8 @@ def _add_password(ssh: SshTunnel) -> SshTunnel:
 
 
 def _add_private_key(ssh: SshTunnel, file: Path) -> SshTunnel:
-    text, passphrase = read_text_file(file, "the SSH key"), None
+    text = read_text_file(file, "the SSH key")
+    passphrase = None
     if _PUBLIC_KEY.match(text):
         raise UsageError(f"--ssh-key {file} is a public key; give the private key, whose name has no .pub")
     try:

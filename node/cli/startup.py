@@ -39,7 +39,8 @@ def wait_for_local_node(urls: Sequence[str]) -> None:
     addresses = [(parts.hostname or "", parts.port or 0) for parts in map(urlsplit, urls)]
     if not all(port and is_loopback(host) for host, port in addresses):
         return
-    began, announced = time.monotonic(), False
+    began = time.monotonic()
+    announced = False
     while _should_wait(addresses) and (waited := time.monotonic() - began) < MAX_WAIT:
         if waited > QUIET_WAIT and not announced:
             announced = True

@@ -539,7 +539,8 @@ def _parse_raw_settings(entries: Mapping[str, RawSetting], errors: list[ConfigIt
 def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> Iterator[tuple[str, str]]:
     """Yield a key and a message for each invalid combination of values that are valid on their own."""
     effective = {name: key.default for name, key in KEYS.items()} | dict(values)
-    replicas, durability = effective["state.replicas"], effective["state.durability"]
+    replicas = effective["state.replicas"]
+    durability = effective["state.durability"]
     if replicas < durability:
         yield "state.replicas", f"must be at least state.durability, which is {durability}"
     pairs = (("tls_cert", "tls_key"), ("tls_key", "tls_cert"))
@@ -550,7 +551,8 @@ def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, Raw
         yield "encryption.state", "needs encryption.key as well"
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
         yield "backup.url", "needs backup.recipients as well; `collect backup key` makes one"
-    bind, mesh = effective["http.bind"], effective["mesh.bind"]
+    bind = effective["http.bind"]
+    mesh = effective["mesh.bind"]
     if not (is_loopback(bind.host) or _is_key_set(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
         yield "http.bind", f"is not a loopback address: {remedy}"

@@ -53,7 +53,8 @@ class Setting(Generic[T_co]):
 
     def parse_value(self, key: str, given: Any, problems: SpecProblems) -> T_co:
         """Convert a JSON value to the setting's type. If it is invalid, report the problems and return the default."""
-        pointer, errors_before = f"/{escape_pointer(key)}", len(problems.items)
+        pointer = f"/{escape_pointer(key)}"
+        errors_before = len(problems.items)
         plain = _parse_amounts(self.shape, given, pointer, problems)
         try:
             if len(problems.items) == errors_before:

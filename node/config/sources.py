@@ -129,7 +129,8 @@ def _read_config_file(
             data = file.read(MAX_FILE_BYTES + 1)
         if len(data) <= MAX_FILE_BYTES:
             text = data.decode("utf-8-sig")
-            values, lines = _flatten_table(tomllib.loads(text), sections), _index_lines(text)
+            values = _flatten_table(tomllib.loads(text), sections)
+            lines = _index_lines(text)
             return [
                 (key, RawSetting(raw, _locate_key(path, key, lines), path.absolute().parent)) for key, raw in values
             ]

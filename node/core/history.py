@@ -67,7 +67,8 @@ class TaskGroupHistory:
 
     def is_superset(self, other: "TaskGroupHistory") -> bool:
         """Check whether this history has all runs of the other, and all its user requests."""
-        tasks, missing = self.group.tasks, other.collect_run_ids() - self.collect_run_ids()
+        tasks = self.group.tasks
+        missing = other.collect_run_ids() - self.collect_run_ids()
         pruned = all(index in tasks and is_run_pruned(tasks[index].summaries, run) for index, run in missing)
         return self.has_same_submit(other) and other.group.command_names <= self.group.command_names and pruned
 

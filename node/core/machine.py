@@ -194,7 +194,8 @@ class Core:
     def update_members(self, members: Mapping[NodeId, Member], now: float, wall_ms: int) -> None:
         """Apply the current member list from gossip."""
         self._set_time(now, wall_ms)
-        before, self._boots = self._boots, {node: m.boot for node, m in members.items() if m.state in LIVE}
+        before = self._boots
+        self._boots = {node: m.boot for node, m in members.items() if m.state in LIVE}
         lost_nodes = [node for node, boot in before.items() if self._boots.get(node) != boot]
         self.ownership.members = members
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]

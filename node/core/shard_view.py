@@ -25,7 +25,9 @@ class ShardReader:
     """`live`: the run, if it is in progress and this node is its steward."""
 
     def __init__(self, facts: RunFacts, live: LiveRun | None) -> None:
-        self._facts, self.live, self.fact = facts, live, merge.pick_run_fact(facts.facts)
+        self._facts = facts
+        self.live = live
+        self.fact = merge.pick_run_fact(facts.facts)
         self._final_fact = self.fact if self.fact and self.fact.state in merge.TERMINAL else None
 
     def count_states(self) -> dict[str, int]:
@@ -46,9 +48,11 @@ class ShardReader:
     def compute_progress(self) -> float | None:
         """Return the fraction of the work that is done, by shard weight; None before the run is planned."""
         if self.live:
-            done, total = self.live.shards.sum_weight_done(), self.live.shards.weight
+            done = self.live.shards.sum_weight_done()
+            total = self.live.shards.weight
         else:
-            done, total = sum(map(self._get_weight_done, self._plans)), sum(plan.weight for plan in self._plans)
+            done = sum(map(self._get_weight_done, self._plans))
+            total = sum(plan.weight for plan in self._plans)
         return round(min(1.0, done / total), 4) if total else None
 
     def read_page(self, page: slice, *, by_state: bool) -> list[tuple[str, PlannedShard, ShardStatus | None]]:
@@ -59,7 +63,8 @@ class ShardReader:
                 (shard.state, shard.plan, shard.to_progress(live.token))
                 for shard in islice(shards, page.start, page.stop)
             ]
-        plans, ranks = self._plans, {state: rank for rank, state in enumerate(STATE_ORDER)}
+        plans = self._plans
+        ranks = {state: rank for rank, state in enumerate(STATE_ORDER)}
         if by_state and len(self.count_states()) > 1:
             plans = sorted(plans, key=lambda plan: ranks.get(self._get_state(plan), 0))
         return [(self._get_state(plan), plan, self._get_status(plan)) for plan in plans[page]]

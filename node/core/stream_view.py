@@ -19,13 +19,15 @@ _Shards = dict[str, tuple[str, ShardStatus | None]]
 def describe_with_streams(reader: TaskReader, run: Run | None = None) -> Task:
     """Describe a task together with its streams, which lists of tasks leave out. `run`: in place of the latest run."""
     task = reader.describe_task()
-    task.run, task.streams = run or task.run, _list_streams(reader, {run.id} if run else reader.facts.runs.keys())
+    task.run = run or task.run
+    task.streams = _list_streams(reader, {run.id} if run else reader.facts.runs.keys())
     return task
 
 
 def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStatus]:
     """Describe the streams of the last of these runs with a plan. Empty if the source has no streams or keys."""
-    runs, live = reader.facts.runs, reader.live_run
+    runs = reader.facts.runs
+    live = reader.live_run
     for name in sorted((runs.keys() & run_ids) - reader.live_task.replay_runs, reverse=True):
         if (plan := merge.pick_plan(runs[name])) is None:
             continue
@@ -76,11 +78,13 @@ def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int)
         return row
     statuses = [status for _, status in shards.values() if status is not None]
     totals = functools.reduce(Totals.add, (status.totals for status in statuses), Totals())
-    row.records, row.bytes = totals_to_records(totals), totals.bytes
+    row.records = totals_to_records(totals)
+    row.bytes = totals.bytes
     row.error = next((status.error for status in statuses if status.error and status.state != "succeeded"), None)
     state, published = shards.get(make_publish_key(stream.name), ("", None))
     if state == "succeeded" and published is not None:
-        row.state, row.cursor = "partial" if totals.dead else "succeeded", ordering.unwrap_cursor(published.max_cursor)
+        row.state = "partial" if totals.dead else "succeeded"
+        row.cursor = ordering.unwrap_cursor(published.max_cursor)
     else:
         row.state = _summarize_states(state for state, _ in shards.values())
     return row

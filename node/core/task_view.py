@@ -54,7 +54,8 @@ from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned
 
-NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
+NO_FACTS = TaskFacts()
+NO_RUN = RunFacts()
 _NOT_STARTED = ShardProgress(NO_TOKEN, "pending")
 FAILING = "failing"
 """How a scheduled task is counted after a failed run. Users see it among the failed tasks, but it has not ended."""
@@ -77,7 +78,9 @@ class TaskReader:
         self.group: TaskGroup = ledger.batches[task.batch]
         if task.group_index not in self.group.present:
             raise KeyError(str(task))
-        self.core, self.id, self.wall_ms = core, task, wall_ms
+        self.core = core
+        self.id = task
+        self.wall_ms = wall_ms
         self.facts = self.group.tasks.get(task.group_index, NO_FACTS)
         self.desired: DesiredState = merge.merge_commands(self.facts.commands)
         self._ledger = ledger
@@ -127,7 +130,8 @@ class TaskReader:
         return self._get_final_state()
 
     def _explain_after(self) -> str | None:
-        after, upstream = self.effective.spec.after, self.live_task.upstream
+        after = self.effective.spec.after
+        upstream = self.live_task.upstream
         if upstream is None or upstream.after != after:
             return f"waits for {', '.join(after)} to succeed" if after else None
         awaited = list_awaited_tasks(self.group, self.facts, self.desired, upstream)
@@ -225,7 +229,8 @@ class TaskReader:
     def _describe_bulk_run(self) -> Run:
         outcome = self.group.find_outcome(self.id.group_index)
         assert outcome is not None
-        group, created = outcome.group, format_timestamp(self.group.created_ms)
+        group = outcome.group
+        created = format_timestamp(self.group.created_ms)
         return Run(
             id=FIRST_RUN,
             state=group.state,
@@ -242,17 +247,27 @@ class TaskReader:
         if name == FIRST_RUN and self.id.group_index in self.group.done:
             return self._describe_bulk_run()
         shards = self._open_shards(name)
-        live, fact, totals = shards.live, shards.fact, shards.sum_totals()
+        live = shards.live
+        fact = shards.fact
+        totals = shards.sum_totals()
         begun = live or fact
         started_ms = begun.started_ms if begun else 0
         if fact is not None and fact.state in merge.TERMINAL:
-            state, error, finished_at = fact.state, fact.error, format_timestamp(fact.finished_ms)
+            state = fact.state
+            error = fact.error
+            finished_at = format_timestamp(fact.finished_ms)
             seconds = (fact.finished_ms - started_ms) / 1000
             rate = totals.read / seconds if seconds > 0 and totals.read else None
         elif live is not None:
-            state, error, finished_at, rate = "running", live.error, None, live.throughput.compute_rate(self.wall_ms)
+            state = "running"
+            error = live.error
+            finished_at = None
+            rate = live.throughput.compute_rate(self.wall_ms)
         else:
-            state, error, finished_at, rate = "running" if fact else "pending", "", None, None
+            state = "running" if fact else "pending"
+            error = ""
+            finished_at = None
+            rate = None
         progress = 1.0 if state in ("succeeded", "partial") else shards.compute_progress()
         return Run(
             id=name,
@@ -294,7 +309,8 @@ class TaskReader:
 
     def is_run_reading(self, name: str) -> bool:
         """Check whether shards of the run may still read a snapshot. Only the steward knows which have ended."""
-        request, live = self.live_task.find_next_request(), self.live_run
+        request = self.live_task.find_next_request()
+        live = self.live_run
         if self.desired.paused or self.live_task.has_run_ended(name):
             return False
         if request is not None and request.run == name and self.live_task.is_cancelled(request):
@@ -323,14 +339,16 @@ class TaskReader:
     def _build_forecast(self, run: Run | None) -> Forecast | None:
         if run is None or len(self.facts.runs) + len(self.facts.summaries) < 2:
             return None
-        past, live = self.live_task.past, self.live_run
+        past = self.live_task.past
+        live = self.live_run
         planned = self.live_task.scheduled and not self.desired.paused
         next_ms = self.live_task.find_next_start_time(self.wall_ms) if planned else self.wall_ms
         records = past.predict_records(live.request.at_ms if live else next_ms - self.live_task.delay_ms)
         seconds = past.predict_duration()
         if records is None or seconds is None:
             return None
-        ends, durations = [], msgspec.structs.astuple(seconds)
+        ends = []
+        durations = msgspec.structs.astuple(seconds)
         if live is not None and not self.desired.paused:
             elapsed = (self.wall_ms - live.started_ms) / 1000
             ends = sorted(
@@ -407,7 +425,8 @@ class TaskReader:
         return PrunedRuns(summary.states, totals_to_records(summary.totals), summary.totals.bytes) if summary else None
 
     def _format_conflict_warning(self, ms: int, origin: str) -> str:
-        node, what = self.core.ownership.members.get(NodeId(origin)), self.group.name and "name"
+        node = self.core.ownership.members.get(NodeId(origin))
+        what = self.group.name and "name"
         through = f"at {format_timestamp(ms)} through node {node.meta.name if node is not None else origin}"
         request = f"another request with this {what or 'Idempotency-Key'} and a different spec"
         return f"{request} was accepted {through}: this spec counts, but a run that has begun may use the other one"

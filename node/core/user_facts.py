@@ -59,7 +59,8 @@ def split_submit(
     for number, start in enumerate(range(0, len(specs), GROUP_LINES)):
         part = list(specs[start : start + GROUP_LINES])
         digest = hash_task_name(tenant, name) if name else hash_submit_group(tenant, key, number)
-        slot, batch = make_slot(region, digest_to_slot(digest, slots)), derive_batch_name(digest)
+        slot = make_slot(region, digest_to_slot(digest, slots))
+        batch = derive_batch_name(digest)
         ids = format_task_ids(slot, batch, range(len(part)))
         content = hashlib.blake2b(b"\n".join(part), digest_size=12).hexdigest()
         groups.append(Submission(slot=slot, batch=batch, ids=ids, specs=part, content=content, name=name))

@@ -63,7 +63,8 @@ class Enrollment:
 
         One-time tokens name the join sockets' old key. They are withdrawn, so that no list shows them as valid.
         """
-        key, now = self.ring.rotate_key(), time.time()
+        key = self.ring.rotate_key()
+        now = time.time()
         withdrawn = [
             self.join_tokens.withdraw_token(join_token.id, now)
             for join_token in self.join_tokens.list_records(now)

@@ -152,7 +152,8 @@ def _connect_client(
         client.linger = 0
         client.maxmsgsize = MAX_RESPONSE_BYTES
         client.ipv6 = numeric.startswith("[")
-        client.curve_publickey, client.curve_secretkey = pair.public, pair.secret
+        client.curve_publickey = pair.public
+        client.curve_secretkey = pair.secret
         client.curve_serverkey = server_key
         with client.get_monitor_socket() as monitor:
             client.connect(f"tcp://{numeric}")
@@ -212,7 +213,11 @@ class JoinAttempts:
         rng: random.Random,
         on_met: Callable[[JoinResult], None],
     ) -> None:
-        self._context, self._ring, self._pair, self._me, self._on_met = context, ring, pair, me, on_met
+        self._context = context
+        self._ring = ring
+        self._pair = pair
+        self._me = me
+        self._on_met = on_met
         self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._untrusted: set[str] = set()

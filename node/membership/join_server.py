@@ -156,7 +156,8 @@ class JoinServer:
             self._socket.unbind(f"tcp://{self.bound_address}")
         else:
             self._rebinding.cancel()
-        self._socket.curve_publickey, self._socket.curve_secretkey = pair.public, pair.secret
+        self._socket.curve_publickey = pair.public
+        self._socket.curve_secretkey = pair.secret
         self._rebind_socket()
 
     def _rebind_socket(self) -> None:
@@ -234,7 +235,8 @@ class JoinServer:
 
     async def _redeem_token(self, route: bytes, hello: Hello) -> None:
         """Admit a node with a one-time token. The use counts at once, and is on disk before the node is answered."""
-        records, node = self._records, hello.entry.id
+        records = self._records
+        node = hello.entry.id
         try:
             join_token = records.join_tokens.redeem_token(hello.join_token, node, time.time())
         except (JoinTokenRefused, BadRoster) as error:

@@ -74,7 +74,10 @@ class MdnsBrowser:
         known: IsKnownNode = lambda _: False,
         rng: random.Random | None = None,
     ) -> None:
-        self._service, self._on_found, self._own, self._known = service, on_found, own, known
+        self._service = service
+        self._on_found = on_found
+        self._own = own
+        self._known = known
         self._rng = rng or random.Random()
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting: list[str] = []
@@ -142,7 +145,9 @@ class MdnsDiscovery:
     def __init__(
         self, node: NodeId, me: MdnsAdvert, *, service: str = SERVICE, known: IsKnownNode = lambda _: False
     ) -> None:
-        self._me, self._service, self._known = me, service, known
+        self._me = me
+        self._service = service
+        self._known = known
         self._name = f"{node}.{service}"
 
     async def run(self, propose: ProposeAddresses) -> None:

@@ -47,8 +47,11 @@ class Membership:
         on_change: OnChange,
         on_conflict: Callable[[Conflict], None],
     ) -> None:
-        self._context, self._identity, self._settings = context, identity, settings
-        self._on_change, self._on_conflict = on_change, on_conflict
+        self._context = context
+        self._identity = identity
+        self._settings = settings
+        self._on_change = on_change
+        self._on_conflict = on_conflict
         self.shared_records = identity.shared_records
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._ready: Future[None] = Future()

@@ -46,7 +46,9 @@ class IsolationCheck:
     """
 
     def __init__(self, began: float, *, names: Sequence[str], seeds: Sequence[str], address: str = "") -> None:
-        self._names, self._seeds, self._address = names, seeds, address
+        self._names = names
+        self._seeds = seeds
+        self._address = address
         self._since = began if names or seeds else None
         self._met = self._refused = False
         self.warning: str | None = None
@@ -136,7 +138,8 @@ class AddressCheck:
         latest = self._describe_address_mismatch(
             [address for address in map(_parse_ip, host_addresses) if address is not None]
         )
-        earlier, self.warning = self.warning, latest if latest == self._before else self.warning
+        earlier = self.warning
+        self.warning = latest if latest == self._before else self.warning
         self._before = latest  # counts once two checks agree: the host may just be renewing its address
         if self.warning and self.warning != earlier:
             log.warning(self.warning)

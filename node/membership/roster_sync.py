@@ -103,7 +103,10 @@ class RosterExchange:
         get_boot: Callable[[NodeId], Boot | None] = lambda _: None,
         shared_records: Iterable[SharedRecords[Any]] = (),
     ) -> None:
-        self.roster, self._join_tokens, self._ring, self._get_boot = roster, join_tokens, ring, get_boot
+        self.roster = roster
+        self._join_tokens = join_tokens
+        self._ring = ring
+        self._get_boot = get_boot
         self._stores = {store.name: store for store in (join_tokens, *shared_records) if store is not None}
 
     def encode_digest(self, now: float = 0.0) -> bytes:

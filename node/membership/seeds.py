@@ -67,7 +67,8 @@ async def resolve_seed(entry: str, resolver: "Resolver | None" = None) -> list[s
     """
     targets = await _lookup_srv(entry, resolver) if entry.startswith("_") else [split_address(entry)]
     answers = await asyncio.gather(*(_lookup_host(*target) for target in targets), return_exceptions=True)
-    addresses, failure = set[str](), UnresolvedName(f"{entry} has no target")
+    addresses = set[str]()
+    failure = UnresolvedName(f"{entry} has no target")
     for answer in answers:
         if isinstance(answer, UnresolvedName):
             failure = answer
@@ -131,7 +132,8 @@ class SeedDiscovery:
     ) -> None:
         for entry in entries:
             validate_seed(entry)
-        self._entries, self._exact = tuple(entries), exact
+        self._entries = tuple(entries)
+        self._exact = exact
         self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self.failures: dict[str, str] = {}
         """seed -> why it has no address at present, for people"""
@@ -171,7 +173,9 @@ class FormerAddresses:
     """
 
     def __init__(self, addresses: Sequence[str], *, rng: random.Random, is_needed: Callable[[], bool]) -> None:
-        self._addresses, self._rng, self._is_needed = tuple(addresses), rng, is_needed
+        self._addresses = tuple(addresses)
+        self._rng = rng
+        self._is_needed = is_needed
 
     async def run(self, propose: ProposeAddresses) -> None:
         while self._addresses and self._is_needed():

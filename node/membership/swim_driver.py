@@ -91,7 +91,9 @@ class SwimDriver:
         self, context: SyncContext, identity: NodeIdentity, settings: MembershipConfig, on_effect: OnEffect
     ) -> None:
         """Raise CannotBind, BadAddress, MetaTooLarge. No socket stays open then."""
-        self._identity, self._roster, self._on_effect = identity, identity.roster, on_effect
+        self._identity = identity
+        self._roster = identity.roster
+        self._on_effect = on_effect
         self._rng = random.Random()
         self._contacts_path = settings.data_dir / CONTACTS_FILE
         self._saving = threading.Lock()
@@ -233,7 +235,8 @@ class SwimDriver:
 
     def _create_swim(self, settings: MembershipConfig) -> Swim:
         meta = msgspec.structs.replace(settings.meta, join=self.join_address)
-        keys, boot = self._identity.keys, self._identity.boot
+        keys = self._identity.keys
+        boot = self._identity.boot
         self._own = RosterEntry(
             public_key=keys.pair.public,
             boot=boot,
@@ -265,7 +268,8 @@ class SwimDriver:
         self.last_heard_at = read_boottime()
         if self.refusing:
             self.refusing -= {sender}
-        kind, body = payload[:2], payload[2:]
+        kind = payload[:2]
+        body = payload[2:]
         if kind == SWIM_PREFIX:
             self.handle_event(Received(sender, body))
         elif kind == ROSTER_PREFIX:
@@ -297,7 +301,8 @@ class SwimDriver:
             self._plane.disconnect(to)
 
     def _send_roster(self, to: NodeId, payload: bytes) -> None:
-        member, entry = self._swim.members.get(to), self._roster.get_entry(to)
+        member = self._swim.members.get(to)
+        entry = self._roster.get_entry(to)
         listed_address = entry.gossip if entry else ""
         address = member.address if member else listed_address
         if address:
@@ -396,7 +401,8 @@ class SwimDriver:
 
     def _save_records(self) -> None:
         """Save the roster, cluster key and shared records if they changed. Any thread may call this."""
-        roster, ring = self._roster, self._identity.ring
+        roster = self._roster
+        ring = self._identity.ring
         with self._saving:
             versions = (roster.compute_digest(), ring.compute_digest(), *(store.encode() for store in self._stores))
             saves = (roster.save, ring.save, *(store.save for store in self._stores))

@@ -75,7 +75,9 @@ class LoopHeartbeat:
 
     def record_beat(self, now: float) -> bool:
         """Record a beat. Returns whether the node was declared not ready since the last one."""
-        self._last_beat_at, declared, self._declared = now, self._declared, False
+        self._last_beat_at = now
+        declared = self._declared
+        self._declared = False
         return declared
 
     def detect_hang(self, now: float) -> bool:

@@ -35,7 +35,8 @@ CHUNK_BYTES = 1 << 20
 COMMIT_WEIGHT = 32 << 20
 """The sink asks for a commit at about this many bytes in the memory of the receiver."""
 _COMMITS_IN_BUFFER = 16
-_RETRY_DELAY, _PATIENCE = 2.0, 10 * 365 * 86_400.0
+_RETRY_DELAY = 2.0
+_PATIENCE = 10 * 365 * 86_400.0
 """Seconds. A shard waits for its buffer however long that takes."""
 
 
@@ -45,7 +46,8 @@ class BufferSink(Sink[Any], Flushable):
     typed = True
 
     def __init__(self, job: Job, ask: Ask | None, table: Mapping[str, Any]) -> None:
-        self._job, self._ask = job, ask
+        self._job = job
+        self._ask = ask
         self._shard = calls.BufferedShard(
             task=table["task"],
             local_task=job.key.task,
@@ -56,12 +58,16 @@ class BufferSink(Sink[Any], Flushable):
             definition=(table.get("generation", 0), job.stream.identity if job.stream else ""),
         )
         self._stored = calls.ShardState()
-        self._is_full, self._commit_bytes = False, 0
+        self._is_full = False
+        self._commit_bytes = 0
         self._begin_entry()
 
     def _begin_entry(self) -> None:
-        self._entry, self._number, self._offset = secrets.token_hex(16), secrets.randbits(62), 0
-        self._frames, self._pending = bytearray(), calls.BufferCommit(expected=b"", to=self._stored)
+        self._entry = secrets.token_hex(16)
+        self._number = secrets.randbits(62)
+        self._offset = 0
+        self._frames = bytearray()
+        self._pending = calls.BufferCommit(expected=b"", to=self._stored)
 
     @property
     def needs_commit(self) -> bool:
@@ -81,10 +87,12 @@ class BufferSink(Sink[Any], Flushable):
             version_field=context.version_field,
         )
         self._shard = replace(self._shard, shard=context.shard)
-        continues, created_ms = bool(job.past and job.past.last_run), job.past.created_ms[0] if job.past else None
+        continues = bool(job.past and job.past.last_run)
+        created_ms = job.past.created_ms[0] if job.past else None
         call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
         stored, buffer_bytes = await self._call_node(call)
-        self._stored, self._commit_bytes = stored, buffer_bytes // _COMMITS_IN_BUFFER
+        self._stored = stored
+        self._commit_bytes = buffer_bytes // _COMMITS_IN_BUFFER
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
@@ -92,7 +100,8 @@ class BufferSink(Sink[Any], Flushable):
         position = from_json(stored)
         if position is None or self._shard.shard != calls.PLAN_SHARD:
             return position
-        plan, now = msgspec.convert(position, FixedPlan), self._job.stream
+        plan = msgspec.convert(position, FixedPlan)
+        now = self._job.stream
         if now is not None:
             counters = ("generation", "task_generation", "reset", "refreshes", "sink_generation")
             streams = (replace(stream, **{name: getattr(now, name) for name in counters}) for stream in plan.streams)
@@ -114,9 +123,11 @@ class BufferSink(Sink[Any], Flushable):
             self._pending, records=self._pending.records + len(batch.records), has_action=has_action
         )
         while len(self._frames) >= CHUNK_BYTES:
-            chunk, self._frames = bytes(self._frames[:CHUNK_BYTES]), self._frames[CHUNK_BYTES:]
+            chunk = bytes(self._frames[:CHUNK_BYTES])
+            self._frames = self._frames[CHUNK_BYTES:]
             answer = await self._call_node(calls.AppendBuffer(self._shard, self._entry, self._offset, chunk))
-            self._is_full, self._offset = answer.is_full, self._offset + len(chunk)
+            self._is_full = answer.is_full
+            self._offset = self._offset + len(chunk)
 
     async def flush(self, expected: Position) -> None:
         """Do nothing: the records are on the disk already."""
@@ -142,7 +153,8 @@ class BufferSink(Sink[Any], Flushable):
         self._begin_entry()
         if answer.moved is not None:
             raise PositionMoved(self._decode_position(answer.moved))
-        self._stored, self._is_full = commit.to, answer.is_full
+        self._stored = commit.to
+        self._is_full = answer.is_full
 
     async def list_lost_shards(self, reported: Mapping[str, int]) -> list[str]:
         """List the shards that are not at the position that they have reported. `reported`: see `hash_position`."""
@@ -172,7 +184,8 @@ def _encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
     """Encode a batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
     from plugins.encoding.batches import encode_batch, weigh_site_batch
 
-    records, encoded = batch.records, encode_batch(batch)
+    records = batch.records
+    encoded = encode_batch(batch)
     try:
         yield encoded, weigh_site_batch(batch, encoded)
     except ValueError as error:

@@ -17,7 +17,9 @@ class Pacer:
     """One session of a site."""
 
     def __init__(self, site: str) -> None:
-        self.site, self._began, self.resumes_at = site, 0.0, 0.0
+        self.site = site
+        self._began = 0.0
+        self.resumes_at = 0.0
 
     @contextlib.contextmanager
     def take_part(self) -> Iterator[None]:

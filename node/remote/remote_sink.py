@@ -48,7 +48,9 @@ class _Session:
     """The caller's end of a session. After an error or a cancelled request, it can only be closed."""
 
     def __init__(self, ask: Ask, name: str, drain_job: Callable[[], None]) -> None:
-        self._ask, self._name, self._drain_job = ask, name, drain_job
+        self._ask = ask
+        self._name = name
+        self._drain_job = drain_job
         self._reader = FrameReader[SinkReply](SinkReply, sink_calls.MAX_MESSAGE_BYTES)
         self._lock = asyncio.Lock()
         self.error: CollectError | None = None
@@ -71,7 +73,8 @@ class _Session:
         is_full = False
         while True:
             size = 0 if is_full else MAX_SESSION_BYTES
-            piece, unsent = bytes(unsent[:size]), unsent[size:]
+            piece = bytes(unsent[:size])
+            unsent = unsent[size:]
             output = await self._exchange(piece, wait=not unsent)
             if replies := self._reader.feed(output.data):
                 return replies[0]
@@ -174,7 +177,8 @@ class _SinkProxy:
                 if session.error is None:  # otherwise its node is lost, and has no resources left
                     raise
             finally:
-                self._session, self._sent = None, {}
+                self._session = None
+                self._sent = {}
                 await session.close()
 
 

@@ -22,7 +22,9 @@ from plugins.encoding.encoded import EncodedBatch
 
 MAX_MESSAGE_BYTES = (1 << 32) - 1
 """Members of a mesh trust each other, so this is only what the length of a frame can express."""
-CREATE, NEXT_BATCH, END_READING = "create", "next_batch", "end_reading"
+CREATE = "create"
+NEXT_BATCH = "next_batch"
+END_READING = "end_reading"
 """Requests that are not methods of `Sink`. The first returns its `SinkTraits`. The others continue `read_copy`."""
 FORWARDED_CAPABILITIES: tuple[type[Capability], ...] = (
     Verifiable, Repairable, Comparable, Erasable, Flushable, RunsSql, HasReferences, CommitsAndPublishes,

@@ -16,7 +16,8 @@ from plugins.registry import PluginRegistry
 
 _SITE_FIELD = Field(SITE, Type("text", length=63), nullable=False)
 _CHANGE_FIELDS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
-MAX_FIELDS, MAX_DEPTH = 20_000, 100
+MAX_FIELDS = 20_000
+MAX_DEPTH = 100
 """The most fields of a batch, including those of nested types, and the most levels of a type."""
 
 
@@ -31,7 +32,8 @@ def add_site_to_key(key: Sequence[str]) -> tuple[str, ...]:
 
 def add_site(batch: Batch, site: str) -> Batch:
     """Return the batch with the site in each record, in its schema and in its key. The records are changed in place."""
-    records, schema = batch.records, batch.schema
+    records = batch.records
+    schema = batch.schema
     if isinstance(records, Columns) and batch.change is not None and PREVIOUS_KEY in records.table.column_names:
         records = list(records)
     if isinstance(records, Columns):
@@ -96,7 +98,8 @@ class SiteRules:
         self._label = streams.get_stream_label(spec.source, self._source)
 
     def check_run(self, run: SiteRun) -> None:
-        spec, table = self._spec, self._spec.sink[0]
+        spec = self._spec
+        table = self._spec.sink[0]
         if run.stream:
             if not self._source.offers_streams or self._label not in ("", run.stream):
                 raise _build_refusal(f"the stream {run.stream!r}")

@@ -14,7 +14,8 @@ from collect_node.plugin import Permanent
 from node.remote.deliveries import Write
 from state.storage.cipher import Cipher
 
-MAX_MEMORY_BYTES, MAX_BYTES = 32 << 20, 4 << 30
+MAX_MEMORY_BYTES = 32 << 20
+MAX_BYTES = 4 << 30
 """Compressed bytes that stay in memory, and that a transaction may have."""
 
 

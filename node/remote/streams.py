@@ -28,8 +28,10 @@ class FrameReader(Generic[M]):
     """
 
     def __init__(self, message_type: Any, max_bytes: int, *, is_trusted: bool = True) -> None:
-        self._decode, self._max_bytes = msgspec.msgpack.Decoder(message_type).decode, max_bytes
-        self._pending, self._is_trusted = bytearray(), is_trusted
+        self._decode = msgspec.msgpack.Decoder(message_type).decode
+        self._max_bytes = max_bytes
+        self._pending = bytearray()
+        self._is_trusted = is_trusted
 
     def feed(self, data: bytes) -> list[M]:
         """Return the messages that `data` completes. Raises Permanent (code "malformed")."""
@@ -55,7 +57,10 @@ class SessionEnd(Generic[M]):
     """The end of a session at the job that serves it. `session`: the `run` in the key of that job."""
 
     def __init__(self, ask: Ask, wait: InterruptibleWait, session: str, reader: FrameReader[M]) -> None:
-        self._ask, self._wait, self._session, self._reader = ask, wait, session, reader
+        self._ask = ask
+        self._wait = wait
+        self._session = session
+        self._reader = reader
         self._messages = deque[M]()
         self._output = bytearray()
 
@@ -77,5 +82,6 @@ class SessionEnd(Generic[M]):
             await self._exchange(wait=False)
 
     async def _exchange(self, *, wait: bool) -> bytes:
-        output, self._output = bytes(self._output), bytearray()
+        output = bytes(self._output)
+        self._output = bytearray()
         return await self._ask(ReadSession(self._session, output, wait))

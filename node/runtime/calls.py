@@ -157,14 +157,17 @@ class SlotRouter:
 
     def list_replicas(self, slot: int, *, near: bool = False) -> list[NodeId]:
         """Return the slot's live holders, the steward first. `near`: a copy in this region comes before it."""
-        placement, live = self.core.ownership.placement, self.core.ownership.get_live_nodes()
-        steward, copy = self.core.find_steward(slot), self.find_near_copy(slot) if near else None
+        placement = self.core.ownership.placement
+        live = self.core.ownership.get_live_nodes()
+        steward = self.core.find_steward(slot)
+        copy = self.find_near_copy(slot) if near else None
         holders = [node for node in placement.get_holders(slot) if node in live]
         return sorted(holders, key=lambda node: (node != copy, node != steward))
 
     def find_near_copy(self, slot: int) -> NodeId | None:
         """Return the live node of this region that holds a copy of another region's slot."""
-        copy, live = self.core.ownership.placement.get_remote_copy(slot), self.core.ownership.get_live_nodes()
+        copy = self.core.ownership.placement.get_remote_copy(slot)
+        live = self.core.ownership.get_live_nodes()
         return copy if copy is not None and copy in live - self.core.replicator.sync_schedule.far else None
 
     def is_region_dead(self, slot: int) -> bool:
@@ -182,7 +185,8 @@ class SlotRouter:
     def _collect_regions(self) -> list[str]:
         members = self.core.ownership.members.values()
         regions = {self.core.config.region, *(m.meta.region for m in members if m.state is not MemberState.LEFT)}
-        ledgers, first = self.core.replicator.ledgers, make_slot(self.core.config.region, 0)
+        ledgers = self.core.replicator.ledgers
+        first = make_slot(self.core.config.region, 0)
         foreign = ledgers.keys() - range(first, first + self.core.config.slots)
         regions.update(get_region(slot) for slot in foreign if ledgers[slot].heads)
         for facts in self.core.steward.leasing.node_facts.values():
@@ -196,7 +200,8 @@ class SlotRouter:
         """Return which node to ask for which slots, and the slots that no live node holds."""
         slots_by_node: dict[NodeId, list[int]] = {}
         missing: list[int] = []
-        placement, live = self.core.ownership.placement, self.core.ownership.get_live_nodes()
+        placement = self.core.ownership.placement
+        live = self.core.ownership.get_live_nodes()
         for region in self.list_regions():
             home = region == self.core.config.region
             for slot, steward in enumerate(self.core.list_region_stewards(region), make_slot(region, 0)):

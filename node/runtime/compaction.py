@@ -67,8 +67,12 @@ class Compactor:
         flush_soon: Callable[[], None],
         clock: Callable[[], float] = read_boottime,
     ) -> None:
-        self.core, self.storage, self.batches, self.policy = core, storage, storage.batches, policy
-        self._flush_soon, self._clock = flush_soon, clock
+        self.core = core
+        self.storage = storage
+        self.batches = storage.batches
+        self.policy = policy
+        self._flush_soon = flush_soon
+        self._clock = clock
         self.compactions = 0
         self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
@@ -190,7 +194,8 @@ class Compactor:
         """Make the staged rows durable, then remove the log that they replace."""
         if not (self.batches.archive.has_staged_writes or self._staged):
             return
-        staged, self._staged = self._staged, {}
+        staged = self._staged
+        self._staged = {}
 
         def on_committed() -> None:
             for slot, authors in staged.items():
@@ -201,7 +206,8 @@ class Compactor:
 
     def rotate_log(self) -> None:
         """Begin a new log file, and compact all slots soon. Then deleted data leaves the disk. Raises OSError."""
-        storage, last = self.storage, max(self.storage.log.get_file_sizes())
+        storage = self.storage
+        last = max(self.storage.log.get_file_sizes())
 
         def rotate_files() -> None:
             with contextlib.suppress(OSError):  # on a full disk, the work that frees space must not wait
@@ -266,7 +272,8 @@ class Compactor:
 
     def _track_orphan_batches(self, now: float) -> None:
         """Record when each unknown batch was first seen, and find the batches whose facts changed after archiving."""
-        orphans, self.core.orphan_batches = self.core.orphan_batches, set()
+        orphans = self.core.orphan_batches
+        self.core.orphan_batches = set()
         for slot, batch in sorted(orphans):
             self._orphaned_since.setdefault((slot, batch), now)
         for slot, ledger in self.core.replicator.ledgers.items():
@@ -286,7 +293,8 @@ class Compactor:
 
     def _pop_expired_orphans(self, slot: int) -> list[str]:
         """Return the batches of the slot that have been unknown for too long."""
-        now, batches = self._clock(), self.core.replicator.ledgers[slot].batches
+        now = self._clock()
+        batches = self.core.replicator.ledgers[slot].batches
         old = [
             batch_key
             for batch_key, since in self._orphaned_since.items()

@@ -59,8 +59,10 @@ class CoreDriver:
         send: Callable[[NodeId, bytes], bool],
         on_notice: Callable[[Notice], None],
     ) -> None:
-        self.core, self.storage = core, storage
-        self._send, self._on_notice = send, on_notice
+        self.core = core
+        self.storage = storage
+        self._send = send
+        self._on_notice = on_notice
         self.compactor = Compactor(core, storage, policy, flush_soon=self.flush_soon)
         self._transfer = SlotTransfer(self.compactor, send=self.send, flush_soon=self.flush_soon)
         self.rpc = Rpc(core.me, self.send)
@@ -149,7 +151,8 @@ class CoreDriver:
     def _flush_pending_effects(self) -> None:
         self._flush_scheduled = False
         if self._reports:
-            reports, self._reports = self._reports, []
+            reports = self._reports
+            self._reports = []
             self.core.handle_runner_reports(reports, read_boottime(), read_wall_ms())
         self.flush()
 

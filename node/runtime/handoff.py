@@ -60,8 +60,11 @@ class SlotTransfer:
         send: Callable[[NodeId, messages.ReplicaMessage], bool],
         flush_soon: Callable[[], None],
     ) -> None:
-        self._compactor, self._core, self._batches = compactor, compactor.core, compactor.batches
-        self._send_message, self._flush_soon = send, flush_soon
+        self._compactor = compactor
+        self._core = compactor.core
+        self._batches = compactor.batches
+        self._send_message = send
+        self._flush_soon = flush_soon
         self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
         self._offers: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue()
         self._offered: set[tuple[NodeId, int]] = set()

@@ -151,9 +151,16 @@ class NodeHealth:
         data: DataDirectory,
         members: Callable[[], int],
     ) -> None:
-        self._config, self._version, self._url = config, version, url
-        self._registry, self._roots, self._secrets = registry, roots, secrets
-        self._core, self._driver, self._data, self._members = driver.core, driver, data, members
+        self._config = config
+        self._version = version
+        self._url = url
+        self._registry = registry
+        self._roots = roots
+        self._secrets = secrets
+        self._core = driver.core
+        self._driver = driver
+        self._data = data
+        self._members = members
         self.secret_catalog = SecretCatalog()
         """The service `secrets` replaces it with the catalog that the members share."""
         self.programs = list_programs(config)
@@ -171,7 +178,8 @@ class NodeHealth:
         self.synced = False
         self.loop_lag = 0.0
         """The event loop's worst delay in the last `LoopLagMeter.WINDOW` seconds, in seconds."""
-        self._fitness, self._lag_meter = FitnessTracker(), LoopLagMeter(CHECK_INTERVAL)
+        self._fitness = FitnessTracker()
+        self._lag_meter = LoopLagMeter(CHECK_INTERVAL)
 
     # ---- shared roots
 
@@ -180,7 +188,9 @@ class NodeHealth:
 
         The data directory keeps a copy of the id, from which a damaged marker is repaired.
         """
-        folder, copy, previous = self._roots.folders[name], self._data.path / "roots" / name, ""
+        folder = self._roots.folders[name]
+        copy = self._data.path / "roots" / name
+        previous = ""
         with contextlib.suppress(OSError, ValueError):
             previous = copy.read_text()
         try:
@@ -248,7 +258,8 @@ class NodeHealth:
         present = {secret for facts in live_facts for secret in facts.secrets}
         programs = _extract_program_names(frozenset().union(*(facts.plugins for facts in live_facts)))
         members = self._core.ownership.members
-        regions, voters_in = self._core.ownership.regions.known, self._core.count_voters
+        regions = self._core.ownership.regions.known
+        voters_in = self._core.count_voters
         return SpecContext(
             roots={name: shared for name, (shared, _) in (self.find_peer_roots() | self.roots).items()},
             folders={name: str(folder) for name, folder in self._roots.folders.items()},
@@ -354,7 +365,8 @@ class NodeHealth:
             reason = str(stalled.strerror or stalled)
             return f"cannot write its log: {reason}", reason
         try:
-            free, reserve = self._data.measure_free_bytes(), self._data.reserve
+            free = self._data.measure_free_bytes()
+            reserve = self._data.reserve
         except OSError as error:
             return f"cannot use its data directory: {error.strerror}", str(error.strerror)
         if free < reserve:
@@ -384,7 +396,8 @@ class StopConditions:
     """Stops the node if it must not continue. `failure`: the reason."""
 
     def __init__(self, core: Core, data_dir: Path) -> None:
-        self._core, self._data_dir = core, data_dir
+        self._core = core
+        self._data_dir = data_dir
         self.failure: str | None = None
 
     def should_stop(self, *, joining: bool) -> bool:

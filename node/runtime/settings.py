@@ -36,7 +36,9 @@ class MeshSettings:
     """
 
     def __init__(self, me: str, revisions: Revisions, membership: Membership) -> None:
-        self._me, self._revisions, self._membership = me, revisions, membership
+        self._me = me
+        self._revisions = revisions
+        self._membership = membership
         self.declared: dict[str, Setting[Any]] = {}
         self.applied: Sequence[Revision] = ()
         self.current: Mapping[str, Revision] = {}
@@ -87,12 +89,15 @@ class MeshSettings:
 
     def refresh(self) -> None:
         """Apply the revisions that have arrived or ended."""
-        ordered, now = self._revisions.ordered, time.time()
+        ordered = self._revisions.ordered
+        now = time.time()
         if ordered is self.applied and now < self._valid_until:
             return
-        self.applied, self.current = ordered, find_effective_revisions(ordered, now)
+        self.current = find_effective_revisions(ordered, now)
+        self.applied = ordered
         self._valid_until = min((revision.expires_at for revision in self.current.values()), default=math.inf)
-        before, self._values = self._values, self._parse_values()
+        before = self._values
+        self._values = self._parse_values()
         changed = [key for key in before | self._values if before.get(key) != self._values.get(key)]
         for prefix, listener in self._listeners:
             if any(key.startswith(prefix) for key in changed):
@@ -102,14 +107,18 @@ class MeshSettings:
                     log.exception("a part of this node could not apply a setting", keys=changed)
 
     def _parse_values(self) -> dict[str, Any]:
-        values, self.rejected = {}, {}
+        values = {}
+        self.rejected = {}
         for key, revision in sorted(self.current.items()):
-            setting, text, problems = self.find_setting(key), revision.edits[key].value, SpecProblems()
+            setting = self.find_setting(key)
+            text = revision.edits[key].value
+            problems = SpecProblems()
             if setting is None or text == UNSET:
                 continue
             value = setting.parse_value(key, msgspec.json.decode(text), problems)
             if problems.items:
-                self.rejected[key], value = problems.items[0].message, self._values.get(key)
+                self.rejected[key] = problems.items[0].message
+                value = self._values.get(key)
             if value is not None:
                 values[key] = value
         return values
@@ -118,7 +127,8 @@ class MeshSettings:
         """Return the errors in these JSON values. None unsets a key, even one that only another version knows."""
         problems = SpecProblems()
         for key, value in changes.items():
-            setting, pointer = self.find_setting(key), f"/{escape_pointer(key[:200])}"
+            setting = self.find_setting(key)
+            pointer = f"/{escape_pointer(key[:200])}"
             if problems.full:
                 break
             if key in KEYS:

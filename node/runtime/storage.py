@@ -33,7 +33,9 @@ class Storage:
 
     def __init__(self, data: Path, *, salvage: bool = False, cipher: Cipher = PLAIN) -> None:
         """Raise UnreadableStorage, OSError. `salvage`: start without the damaged parts; replicas fill them in."""
-        self.folder, self._salvage, self._cipher = data / "log", salvage, cipher
+        self.folder = data / "log"
+        self._salvage = salvage
+        self._cipher = cipher
         self.folder.mkdir(parents=True, exist_ok=True)
         path = data / "archive.sqlite"
         if not (salvage or path.exists()) and list_log_files(self.folder):

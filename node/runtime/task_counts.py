@@ -24,7 +24,8 @@ class TaskCounts:
     """`archived`: see `node.core.counts.count_tasks`."""
 
     def __init__(self, core: Core, archived: Mapping[int, Mapping[tuple[str, str], int]]) -> None:
-        self._core, self._archived = core, archived
+        self._core = core
+        self._archived = archived
         self._counts: Counter[tuple[str, str]] | None = None
         self._expires_at = -math.inf
         self._count_task: asyncio.Task[None] | None = None
@@ -48,7 +49,9 @@ class TaskCounts:
         return counts
 
     async def _count_all_tasks(self) -> None:
-        counts, began, since_yield = Counter[tuple[str, str]](), read_boottime(), 0
+        counts = Counter[tuple[str, str]]()
+        began = read_boottime()
+        since_yield = 0
         try:
             for tasks_read in count_tasks(self._core, self._archived, counts):
                 since_yield += 1 + tasks_read

@@ -92,7 +92,8 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 class AccessTokens(SharedRecords[AccessTokenRecord]):
     """All access tokens that this member knows. `uses`: token -> last use here, in Unix seconds."""
 
-    name, label = "access", "access tokens"
+    name = "access"
+    label = "access tokens"
     file = "access"
     record_type = AccessTokenRecord
     max_records = MAX_TOKENS

@@ -44,7 +44,8 @@ class DataKeys:
         keys = self._stored.keys
         if self._new:
             keys.append(os.urandom(32))
-        self.secrets, self.state = Cipher(keys), Cipher(keys, plain=not config.state)
+        self.secrets = Cipher(keys)
+        self.state = Cipher(keys, plain=not config.state)
         self._wanted = len(keys) if config.state else 0
         self.needs_rewrite = self._stored.state != self._wanted
 
@@ -54,9 +55,11 @@ class DataKeys:
             return _KeyFile(), True
         data = self._path.read_bytes()
         try:
-            plain, new = self._wrapper.decrypt(data), bool(config.key) != is_encrypted(data)
+            plain = self._wrapper.decrypt(data)
+            new = bool(config.key) != is_encrypted(data)
         except Undecryptable:
-            plain, new = self._decrypt_with_old_key(data, config), True
+            plain = self._decrypt_with_old_key(data, config)
+            new = True
         try:
             return msgspec.msgpack.decode(plain, type=_KeyFile), new
         except ValueError:

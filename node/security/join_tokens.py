@@ -88,7 +88,8 @@ class OneTimeToken:
     mesh_id: str
 
     def to_text(self) -> str:
-        key, mesh = z85.decode(self.server_key), bytes.fromhex(self.mesh_id)
+        key = z85.decode(self.server_key)
+        mesh = bytes.fromhex(self.mesh_id)
         return _encode_token((ONE_TIME, self.secret, self.addresses, key, mesh))
 
 
@@ -131,7 +132,8 @@ def _decode_token_body(text: str) -> bytes:
         data = from_base32(text.removeprefix(PREFIX))
     except ValueError as error:
         raise BadToken("the join token contains an invalid character: copy it again") from error
-    checksum, body = data[:CHECKSUM_LENGTH], data[CHECKSUM_LENGTH:]
+    checksum = data[:CHECKSUM_LENGTH]
+    body = data[CHECKSUM_LENGTH:]
     if checksum != _compute_checksum(body):
         raise BadToken("the join token is damaged (its checksum is wrong): copy the whole token again")
     return body
@@ -230,7 +232,8 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 class JoinTokens(SharedRecords[JoinTokenRecord]):
     """All join tokens that this member knows."""
 
-    name, label = "join_tokens", "join tokens"
+    name = "join_tokens"
+    label = "join tokens"
     file = JOIN_TOKENS_FILE
     record_type = JoinTokenRecord
     max_records = MAX_JOIN_TOKENS

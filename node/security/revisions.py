@@ -94,7 +94,8 @@ class SettingConflict(NamedTuple):
 class Revisions(SharedRecords[Revision]):
     """`ordered`: all revisions, the oldest first. A change replaces the list."""
 
-    name, label = "settings", "settings"
+    name = "settings"
+    label = "settings"
     file = "settings"
     record_type = Revision
     backed_up = True
@@ -113,7 +114,8 @@ class Revisions(SharedRecords[Revision]):
         self, values: Mapping[str, bytes], *, node: str, who: str, now: float, lasts: float | None = None
     ) -> Revision:
         """Build the next revision. It leaves out keys that already have their value permanently."""
-        ordered, edits = self.ordered, {}
+        ordered = self.ordered
+        edits = {}
         current = find_effective_revisions(ordered, now)
         last = {key: revision.stamp for revision in ordered for key in revision.edits}
         for key, value in sorted(values.items()):

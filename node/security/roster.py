@@ -179,7 +179,8 @@ class Roster:
     def merge_entries(self, entries: Iterable[RosterEntry]) -> frozenset[NodeId]:
         """Merge entries. Returns the ids that changed. Raises BadRoster, and then changes nothing."""
         with self._lock:
-            by_id, changed = dict(self.view.entries), set()
+            by_id = dict(self.view.entries)
+            changed = set()
             for entry in entries:
                 entry.validate()
                 known = by_id.get(entry.id)
@@ -205,7 +206,8 @@ class Roster:
         Returns the ids that changed. Undoes no verdict.
         """
         with self._lock:
-            by_id, changed = dict(self.view.entries), set()
+            by_id = dict(self.view.entries)
+            changed = set()
             for entry in entries:
                 known = by_id.get(entry.id)
                 if known is not None and entry.boot < known.boot:

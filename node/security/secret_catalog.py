@@ -60,7 +60,8 @@ class SecretVersion(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class SecretCatalog(SharedRecords[SecretVersion]):
     """The newest version of each secret that was stored or deleted through the API."""
 
-    name, label = "secrets", "versions of secrets"
+    name = "secrets"
+    label = "versions of secrets"
     file = "secret-catalog"
     record_type = SecretVersion
     max_records = 1 << 20

@@ -44,7 +44,8 @@ from node.spec.model import RequestBody
 
 SYNC_INTERVAL = 0.5
 """Seconds between two comparisons of the settings with the environments."""
-FIRST_RETRY, LAST_RETRY = 15.0, 900.0
+FIRST_RETRY = 15.0
+LAST_RETRY = 900.0
 """Seconds until a failed installation is repeated. The delay doubles from the first value to the second."""
 MAX_RESOLVERS = 3
 """Nodes that try a new release before it is refused. One of them may lack access to the package index."""
@@ -336,7 +337,8 @@ class ConnectorService(Service):
 
     async def _update_environment(self, name: str) -> None:
         """Install, upgrade or remove a connector, unless the setting or a command on this host makes that needless."""
-        installer, release = Installer(self._programs.folder / name, from_mesh=True), self._releases.get(name)
+        installer = Installer(self._programs.folder / name, from_mesh=True)
+        release = self._releases.get(name)
         if release is None or self._programs.list_refused_packages(release):
             with contextlib.suppress(InstallError):  # it is not offered meanwhile
                 async with installer.lock_environments():

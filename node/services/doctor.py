@@ -190,7 +190,8 @@ class DoctorService(Service):
 
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:
-        host, facts = self.host, self.host.health.build_node_facts()
+        host = self.host
+        facts = self.host.health.build_node_facts()
         examination = Examination(
             name=facts.name,
             version=host.version,

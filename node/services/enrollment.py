@@ -135,7 +135,8 @@ class EnrollmentService(Service):
         return list(map(self._describe_revocation, self.host.roster.list_revoked_entries()))
 
     def _describe_revocation(self, entry: RosterEntry) -> Revocation:
-        entry, generation = self.host.roster.get_entry(entry.id) or entry, self.host.ring.current.generation
+        entry = self.host.roster.get_entry(entry.id) or entry
+        generation = self.host.ring.current.generation
         return Revocation(node=entry.id, name=entry.name, revoked=entry.revoked, generation=generation)
 
 

@@ -70,8 +70,12 @@ class MeshEvents:
     """`own`: the events of this node. `epoch`: names this start of the node. `live`: the live members."""
 
     def __init__(self, own: EventStream, epoch: str, live: Callable[[], frozenset[NodeId]], rpc: Rpc) -> None:
-        self.own, self.all = own, EventStream()
-        self._me, self.epoch, self._live, self._rpc = rpc.me, epoch, live, rpc
+        self.own = own
+        self.all = EventStream()
+        self._me = rpc.me
+        self.epoch = epoch
+        self._live = live
+        self._rpc = rpc
         self._listeners = 0
         self._last_listener_at = 0.0
         self._supervisor: asyncio.Task[None] | None = None
@@ -157,7 +161,8 @@ class MeshEvents:
                 self.all.publish(event[1], event[2])
 
     async def _poll_node(self, node: NodeId) -> None:
-        epoch, after = "", 0
+        epoch = ""
+        after = 0
         while True:
             try:
                 answer = await self._rpc.call_node(node, PollEvents(epoch, after), timeout=2 * LONG_POLL_TIMEOUT)
@@ -166,7 +171,8 @@ class MeshEvents:
                 continue
             if epoch and (answer.epoch != epoch or answer.gap):
                 self._publish_gap(node, "it restarted" if answer.epoch != epoch else "it was too fast")
-            epoch, after = answer.epoch, answer.last
+            epoch = answer.epoch
+            after = answer.last
             for kind, data in answer.events:
                 self.all.publish(kind, data)
             self._synced[node].set()

@@ -17,7 +17,8 @@ from node.problems import build_validation_error
 from node.service import Service
 from node.spec.model import RequestBody
 
-MIN_TTL, MAX_TTL = 1.0, 3600.0
+MIN_TTL = 1.0
+MAX_TTL = 3600.0
 """Seconds. A shorter lock would be lost to one slow disk, and a longer one outlives its holder for too long."""
 
 FencingToken = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
@@ -56,7 +57,8 @@ class LockService(Service):
         lock.
         """
         if not MIN_TTL <= body.ttl <= MAX_TTL:
-            message, remedy = "is not between 1s and 1h", "renew the lock to hold it longer"
+            message = "is not between 1s and 1h"
+            remedy = "renew the lock to hold it longer"
             item = ProblemItem(pointer="/ttl", message=message, value=body.ttl, allowed=["1s", "1h"], remedy=remedy)
             raise build_validation_error([item], "the lock")
         locks = self.host.locks

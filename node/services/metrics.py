@@ -127,7 +127,8 @@ class MetricsService(Service):
         slots = list(self.host.core.scheduler.owned_slots)
         call = ListSortedTasks(slots=slots, tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
         answer = await self.host.rpc.call_local(call)
-        tasks, more = answer.tasks, answer.more or len(answer.tasks) > MAX_TASKS
+        tasks = answer.tasks
+        more = answer.more or len(answer.tasks) > MAX_TASKS
         return [
             Metric("collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more),
             *(metric for task in tasks[:MAX_TASKS] for metric in _measure_task(task)),
@@ -135,7 +136,8 @@ class MetricsService(Service):
 
 
 def _measure_task(task: Task) -> Iterator[Metric]:
-    labels, run = {"tenant": task.tenant, "task": task.name or task.id}, task.run
+    labels = {"tenant": task.tenant, "task": task.name or task.id}
+    run = task.run
     yield Metric("collect_task_state", "gauge", "Always 1.", 1, {**labels, "state": task.state})
     values: dict[str, tuple[str, float | None]] = {
         "lag_seconds": ("Time since the last good run of a scheduled task began.", task.lag_s)
@@ -162,7 +164,8 @@ def _measure_task(task: Task) -> Iterator[Metric]:
 
 
 def _measure_site(site: Site) -> Iterator[Metric]:
-    labels, statuses = {"tenant": site.tenant, "site": site.name}, [problem.status for problem in site.problems]
+    labels = {"tenant": site.tenant, "site": site.name}
+    statuses = [problem.status for problem in site.problems]
     seen = datetime.fromisoformat(site.last_seen).timestamp() if site.last_seen else None
     values: dict[str, tuple[str, float | None]] = {
         "online": ("1 if the site reports, 0 if it is offline.", site.state == "online" if seen else None),

@@ -43,7 +43,8 @@ WATCH_SECONDS = 1.0
 """Seconds between two checks that the caller of a remote sink is still there."""
 MAX_DURATION = 30 * 86_400.0
 """Seconds."""
-MAX_PER_OWNER, MAX_OWNED = 2, 24
+MAX_PER_OWNER = 2
+MAX_OWNED = 24
 """Sessions of one site, and of all sites, on one node. Each has a connection to its sink."""
 
 
@@ -182,7 +183,8 @@ class SessionService(Service):
             return bool(session.report or session.output) or (not call.wait and len(session.input) <= 1)
 
         await self._wait_until(session, is_ready)
-        data, session.output = bytes(session.output[:MAX_SESSION_BYTES]), session.output[MAX_SESSION_BYTES:]
+        data = bytes(session.output[:MAX_SESSION_BYTES])
+        session.output = session.output[MAX_SESSION_BYTES:]
         if (report := session.report) is None or session.output:
             return SessionOutput(data, is_full=len(session.input) > 1, is_paused=self.host.core.executor.paused)
         self._close(session)

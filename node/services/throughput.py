@@ -19,7 +19,8 @@ from node.core.task_view import format_timestamp
 from node.service import Service, ServiceHost
 from state.storage.durable import replace_file
 
-FILE, VERSION = "history", 1
+FILE = "history"
+VERSION = 1
 STEP = 5
 SPANS = {"hour": (STEP, 720), "day": (60, 1440), "month": (3600, 720)}
 """Name -> seconds of a step, and the number of steps."""
@@ -100,7 +101,8 @@ class ThroughputService(Service):
         if counted != self._counted:
             for ring in self._rings.values():
                 ring.add(counted_at, [now - before for now, before in zip(counted, self._counted, strict=True)])
-            self._counted, self._unsaved = counted, True
+            self._counted = counted
+            self._unsaved = True
 
     def save_rings(self) -> None:
         if self._unsaved:
@@ -126,7 +128,8 @@ class ThroughputService(Service):
 
     async def build_history(self, span: str, now: float) -> History:
         """Add up the rings of all nodes. The last step may be shorter: it ends at the last count that all have made."""
-        ownership, (step, length) = self.host.core.ownership, SPANS[span]
+        ownership = self.host.core.ownership
+        (step, length) = SPANS[span]
         metas = {node: ownership.members[node].meta for node in ownership.get_live_nodes()}
         parts = await self.host.rpc.call_all(metas, ReadRing(span))
         end = int(now - 1) // STEP * STEP

@@ -42,7 +42,9 @@ class WarmingService(Service):
             await asyncio.gather(asyncio.sleep(SEARCH_INTERVAL), *requests)
 
     def _find_upcoming_runs(self) -> Iterator[LiveTask]:
-        scheduler, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
+        scheduler = self.host.core.scheduler
+        latest = read_boottime() + LEAD_SECONDS
+        now_ms = read_wall_ms()
         for task in scheduler.tasks.values():
             waits = task.run is None and task.wake_at <= latest and task.scheduled and not task.desired.paused
             allowed = (
@@ -53,7 +55,8 @@ class WarmingService(Service):
 
     def _predict_nodes(self, task: LiveTask) -> list[NodeId]:
         """Guess where the run begins. A steward prefers its own node, and a hash puts shards where they ran last."""
-        core, runs = self.host.core, task.facts.runs
+        core = self.host.core
+        runs = task.facts.runs
         likely = {core.me, *(ended.node for ended in (runs[max(runs)].ended.values() if runs else ()))}
         eligible = core.steward.leasing.list_eligible_nodes(task.needs)
         return [node for node in eligible if node in likely] or eligible[:1]

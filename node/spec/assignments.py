@@ -95,7 +95,8 @@ def _check_source(
     spec: TaskSpec, policy: TenantPolicy, registry: Registry, context: SpecContext
 ) -> Iterator[ProblemItem]:
     """Check what the options of the source mean, now that they are known to be valid."""
-    source, plugin = spec.source, registry.get_source(spec.source["plugin"])
+    source = spec.source
+    plugin = registry.get_source(spec.source["plugin"])
     if source["plugin"] == "crawl" and source.get("download"):
         yield ProblemItem(pointer="/source/download", message="the files of a site are read-only", remedy="remove it")
     if "connection" not in source:

@@ -133,7 +133,8 @@ class SpecChecker:
     ) -> None:
         self._plugins = PluginChecker(registry, context)
         self._previous: SpecCache | None = None
-        self._tenants, self._token_tenant = tenants, own
+        self._tenants = tenants
+        self._token_tenant = own
         self._assigned = assigned
         self._isolated: dict[str, PluginChecker] = {}
 
@@ -219,7 +220,8 @@ class SpecChecker:
         except ValueError as error:
             raise InvalidSpec([ProblemItem(pointer="", message=str(error))]) from None
         if isinstance(value, dict) and "sinks" in value:
-            message, remedy = "a line is one task, and 'sinks' make several", "submit this task by itself"
+            message = "a line is one task, and 'sinks' make several"
+            remedy = "submit this task by itself"
             raise InvalidSpec([ProblemItem(pointer="/sinks", message=message, remedy=remedy)])
         return self.check_task_object(value)
 
@@ -392,7 +394,8 @@ def _check_transforms(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> list[TransformStep]:
     """Check the transforms and return them. Returns an empty list if one has an error."""
-    steps, usage = [], describe_plugin_usage(spec)
+    steps = []
+    usage = describe_plugin_usage(spec)
     for index, table in enumerate(spec.transform):
         plugin = plugins.check_table("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage)
         if plugin is not None and not problems.has_error_at("/transform"):
@@ -433,7 +436,8 @@ def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
     """Check whether the path of the source matches a file that the sink writes."""
     if output is None or not isinstance(source.get("path"), str):
         return False
-    (root, pattern), (other, target) = split_path(source["path"]), split_path(output.example)
+    (root, pattern) = split_path(source["path"])
+    (other, target) = split_path(output.example)
     if root != other:
         return False
     if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED_LENGTH:

@@ -16,9 +16,12 @@ from sharding.ids import TaskId, derive_batch_name, parse_task_id
 from sharding.slots import hash_task_name
 
 OPTION = "compares"
-REQUESTED, SCHEDULED = "diff", "scheduled-diff"
+REQUESTED = "diff"
+SCHEDULED = "scheduled-diff"
 """A task has up to two companions, so that a schedule never inherits the options of a request."""
-DIFFERENT, REPAIRED, NOT_COMPARED = "rows differ from the source", "rows were repaired", "a comparison is incomplete"
+DIFFERENT = "rows differ from the source"
+REPAIRED = "rows were repaired"
+NOT_COMPARED = "a comparison is incomplete"
 """The causes of alerts. A shard reports them among its changed values, so that the run has their totals."""
 _RETRY = Retry(attempts=5)
 _CONCURRENCY = 8
@@ -99,7 +102,8 @@ def read_comparison(spec: TaskSpec) -> Comparison:
 
 def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
     """Return the canonical spec of a companion. `rate`: replaces that of the task."""
-    section, limits = spec.diff or DiffSpec(), spec.limits
+    section = spec.diff or DiffSpec()
+    limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
     companion = TaskSpec(
         name=f"{comparison.task}.{kind}",

@@ -151,7 +151,8 @@ def _split_credentials(spec: ConnectionSpec, scheme: str) -> ConnectionSpec:
         kept = "&".join(pair for pair in parts.query.split("&") if not pair.startswith("password="))
         url = f"{scheme}://{f'{user}@' if user else ''}{servers}{parts.path}{f'?{kept}' if kept else ''}"
         return replace(spec, url=url, password=password)
-    options, user = dict(spec.options), unquote(user)
+    options = dict(spec.options)
+    user = unquote(user)
     password = spec.password or unquote(in_url)
     if option := STORE_OPTIONS.get(scheme):
         servers = f"{quote(user, safe='')}@{servers}" if user and option in ("azure", "sftp") else servers
@@ -173,7 +174,8 @@ def _build_store_options(url: str, user: str, password: str, query: str, given: 
     """Build the table for a file store. A connection string is taken apart, because it also names the server."""
     from plugins.files.stores.clouds import Azure, classify_azure_secret
 
-    option, table = get_store_option(url), dict(parse_qsl(query, keep_blank_values=True))
+    option = get_store_option(url)
+    table = dict(parse_qsl(query, keep_blank_values=True))
     if option == "azure" and "sig" in table:
         table = {"sas_token": query}
     if option == "s3" and user:
@@ -213,7 +215,8 @@ def build_probe_table(info: ConnectionInfo, schema: str = "") -> PluginTable:
 
 
 def _check_options(connection: Connection, registry: PluginRegistry) -> None:
-    table, spec = build_probe_table(connection.info), connection.spec
+    table = build_probe_table(connection.info)
+    spec = connection.spec
     find_plugin = registry.get_source if choose_probe_role(connection.info) == "source" else registry.get_sink
     try:
         plugin = find_plugin(table["plugin"])
@@ -309,7 +312,8 @@ def patch_connection(
 
     Stored credentials never go to another server: whoever chooses that server could read them there.
     """
-    old, info = stored.spec, stored.info
+    old = stored.spec
+    info = stored.info
 
     def build_from(base: ConnectionSpec) -> Connection:
         changes = {name: getattr(patch, name) for name in ("tls", "ssh") if name in given}
@@ -458,7 +462,8 @@ def list_requests(table: PluginTable) -> list[PluginTable]:
 
 
 def _change_requests(table: PluginTable, change: Callable[[PluginTable], PluginTable]) -> PluginTable:
-    changed, parents = change(table), table.get("parent")
+    changed = change(table)
+    parents = table.get("parent")
     if isinstance(parents, list):
         return changed | {"parent": [change(parent) if isinstance(parent, dict) else parent for parent in parents]}
     return changed | {"parent": change(parents)} if isinstance(parents, dict) else changed
@@ -469,7 +474,8 @@ def _move_addresses(table: PluginTable, option: str, info: ConnectionInfo) -> Pl
     before = str(table.get("connection_url", info.url)).partition("#")[0]
 
     def move_address(request: PluginTable) -> PluginTable:
-        given, base = str(request.get(option, "")), _strip_engine(info.url)
+        given = str(request.get(option, ""))
+        base = _strip_engine(info.url)
         if given in ("", base, _strip_engine(before)):
             return request | {option: base}
         if not info.url.startswith(BASE_SCHEMES):

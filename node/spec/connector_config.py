@@ -43,7 +43,8 @@ def list_connector_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
 
 def check_connector_config(table: PluginTable, details: ConnectorDetails | None, pointer: str) -> list[ProblemItem]:
     """List the errors in a table that has passed the check of its plugin."""
-    details, manifest = details or ConnectorDetails(), table.get("manifest", "")
+    details = details or ConnectorDetails()
+    manifest = table.get("manifest", "")
     if details.plugin not in ("exec", table["plugin"]):
         remedy = f'write plugin = "{details.plugin}"'
         return [ProblemItem(pointer=f"{pointer}/plugin", message="is not the protocol of this program", remedy=remedy)]
@@ -93,14 +94,16 @@ def list_required(schema: Any) -> list[str]:
 
 class _ConfigChecker:
     def __init__(self, program: str) -> None:
-        self._program, self._steps = program, 0
+        self._program = program
+        self._steps = 0
 
     def find_problems(self, schema: Any, value: Any, pointer: str) -> Iterator[ProblemItem]:
         self._steps += 1
         if self._steps > MAX_STEPS:
             return
         is_secret = isinstance(value, dict) and value.keys() == {"secret"}
-        types, choices = list_types(schema), list_choices(schema)
+        types = list_types(schema)
+        choices = list_choices(schema)
         if is_secret:
             return
         if types and not any(type(value) in _TYPES[name] for name in types):
@@ -117,10 +120,8 @@ class _ConfigChecker:
                 yield from self.find_problems(get_part(schema, "items", dict), item, f"{pointer}/{index}")
 
     def _find_table_problems(self, schema: Any, table: dict[str, Any], pointer: str) -> Iterator[ProblemItem]:
-        known, is_top = (
-            get_part(schema, "properties", dict),
-            pointer.count("/config") == 1 and pointer.endswith("/config"),
-        )
+        known = get_part(schema, "properties", dict)
+        is_top = pointer.count("/config") == 1 and pointer.endswith("/config")
         for name in list_required(schema):
             if name not in table:
                 remedy = f"add it; `collect connectors show {self._program}` lists the options"

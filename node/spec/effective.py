@@ -89,7 +89,8 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
     """Return the kind of these tasks, or None if they differ or a steward must handle one of them individually."""
     if not specs or not _are_same_kind(specs):
         return None
-    spec, text = decode_spec(specs[0]), b"".join(specs)
+    spec = decode_spec(specs[0])
+    text = b"".join(specs)
     plain = (
         spec.schedule is None
         and not (spec.after or spec.steps)

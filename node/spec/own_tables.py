@@ -60,13 +60,15 @@ def _unwrap_subquery(match: re.Match[str]) -> str:
 
 def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:
     """Return what identifies a schema, whichever user, parameters and defaults its address has."""
-    url, schema = connection.url if connection else str(table.get("url", "")), table.get("schema")
+    url = connection.url if connection else str(table.get("url", ""))
+    schema = table.get("schema")
     if "://" not in url:
         root, path = split_path(url.partition(":")[2] or str(table.get("path", "")))
         return "file", root, posixpath.normpath(path), schema or "main"
     if (parts := urlsplit(url)).scheme not in _PORTS:
         return url, schema, table.get("connection")
-    host, default_port = "127.0.0.1" if parts.hostname == "localhost" else parts.hostname, _PORTS[parts.scheme]
+    host = "127.0.0.1" if parts.hostname == "localhost" else parts.hostname
+    default_port = _PORTS[parts.scheme]
     tunnel = connection.ssh.rpartition("@")[2] if connection and connection.ssh else None
     server = tunnel, host, parts.port or default_port, parse_qs(parts.query).get("socket")
     database = unquote(parts.path.strip("/"))

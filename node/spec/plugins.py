@@ -127,7 +127,8 @@ class PluginChecker:
         """Add the plugin and the address of the connection that a source or a sink names, if it names one."""
         if not isinstance(table, dict) or CONNECTION_KEYS.isdisjoint(table):
             return
-        name, connections = table.get("connection"), self.context.connections
+        name = table.get("connection")
+        connections = self.context.connections
         if not isinstance(name, str) or (info := connections.get(make_connection_key(tenant, name))) is None:
             known = sorted(info.name for info in connections.values() if info.tenant == tenant)
             near = find_closest_word(str(name), known)
@@ -400,7 +401,8 @@ def _check_sink_keys(
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
     run replaces the previous one. So it is if the sink would otherwise upsert with the key of the source.
     """
-    key, modes = table.get("key"), traits.modes
+    key = table.get("key")
+    modes = traits.modes
     if key is not None and not (isinstance(key, list) and all(isinstance(name, str) and name for name in key)):
         problems.add(f"{pointer}/key", "must be a list of field names", remedy='key = ["id"]')
         return

@@ -103,7 +103,8 @@ class SpecProblems:
 def diff_specs(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[Any, Any]]:
     """Compare two specs. Returns JSON pointer -> (value before, value after). A missing field counts as None."""
     if isinstance(before or after, dict) and isinstance(after or {}, dict):
-        before, after = before or {}, after or {}
+        before = before or {}
+        after = after or {}
         pairs = [(escape_pointer(name), before.get(name), after.get(name)) for name in sorted({*before, *after})]
     elif isinstance(before, list) and isinstance(after, list):
         pairs = [(str(index), *pair) for index, pair in enumerate(itertools.zip_longest(before, after))]

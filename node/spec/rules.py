@@ -153,7 +153,8 @@ def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
             "/range/step",
             problems,
         )
-    section.from_, section.to = ordering.to_canonical(section.from_), ordering.to_canonical(section.to)
+    section.from_ = ordering.to_canonical(section.from_)
+    section.to = ordering.to_canonical(section.to)
 
 
 def _check_incremental(section: IncrementalSpec, problems: SpecProblems) -> None:

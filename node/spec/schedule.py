@@ -75,7 +75,8 @@ def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime
     `after` must have a time zone. Raises ValueError like `check_schedule`.
     """
     if schedule.startswith(INTERVAL_PREFIX):
-        step, epoch = timedelta(seconds=parse_interval(schedule)), datetime(1970, 1, 1, tzinfo=UTC)
+        step = timedelta(seconds=parse_interval(schedule))
+        epoch = datetime(1970, 1, 1, tzinfo=UTC)
         return epoch + ((after.astimezone(UTC) - epoch) // step + 1) * step
     cached = _next_instants.get((schedule, timezone))
     if cached is not None and cached[0] <= after < cached[1]:

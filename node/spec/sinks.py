@@ -26,7 +26,8 @@ def split_sinks(table: Any) -> dict[str, Any]:
     if not isinstance(table, dict) or "sinks" not in table:
         return {"/sink": table}
     problems = SpecProblems()
-    name, sinks = table.get("name"), table["sinks"]
+    name = table.get("name")
+    sinks = table["sinks"]
     if not isinstance(name, str):
         problems.add("/name", "a task with 'sinks' needs a name", value=name, remedy='add name = "..."')
     if "sink" in table:

@@ -79,7 +79,8 @@ def check_site_source(
 
     Returns its class, or None if only the sites can check it, and its table with an example of its connection.
     """
-    name, connection = table.get("plugin"), table.get("connection")
+    name = table.get("plugin")
+    connection = table.get("connection")
     source = plugins.registry.find_source(name) if isinstance(name, str) else None
     if "connection_url" in table:
         problems.add("/source/connection_url", "each site has its own connection", remedy="remove it")
@@ -101,7 +102,8 @@ def _check_with_any_connection(
     """Check the options with each kind of connection. Reports the errors for the best, and returns that table."""
 
     def check_with(info: ConnectionInfo) -> tuple[SpecProblems, PluginTable]:
-        errors, bound = SpecProblems(), table
+        errors = SpecProblems()
+        bound = table
         try:
             bound = bind_table(copy.deepcopy(table), info, source)
             plugins.check_source(bound, usage, errors, placed=True)

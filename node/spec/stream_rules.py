@@ -31,7 +31,8 @@ def check_streams(
     if source.captures_changes and len(spec.sink) > 1:
         remedy = "write each as [sinks.NAME], so that it follows the log at its own pace"
         problems.add("/sink", "several sinks cannot share one position in the log of a database", remedy=remedy)
-    sinks, label = [], streams.get_stream_label(spec.source, source)
+    sinks = []
+    label = streams.get_stream_label(spec.source, source)
     for index, table in enumerate(spec.sink):
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
             sinks.append(sink := plugins.registry.get_sink_traits(table))

@@ -65,7 +65,8 @@ def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
 
 def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> str:
     """Hash the `[streams]` settings that determine the result of a stream."""
-    rule, find = merge_stream_rules(spec, name), registry.get_transform
+    rule = merge_stream_rules(spec, name)
+    find = registry.get_transform
     transforms = [drop_operational_options(find(table["plugin"]), table) for table in rule.transform]
     settings = msgspec.json.encode(replace(rule, skip=None, transform=transforms), order="sorted")
     return "" if settings == b"{}" else hashlib.blake2b(settings, digest_size=8).hexdigest()
@@ -119,10 +120,8 @@ def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether a sink of a task with a single stream has no key, and would upsert with that of the source."""
     if not knows_keys(source := registry.get_source(spec.source["plugin"])) or source.captures_changes:
         return False
-    rule, incremental = (
-        StreamSpec(),
-        spec.incremental is not None or (source.compares_runs and spec.mode == "incremental"),
-    )
+    rule = StreamSpec()
+    incremental = spec.incremental is not None or (source.compares_runs and spec.mode == "incremental")
     keyless = (table for table in spec.sink if not table.get("key"))
     return any(
         _choose_sink_mode(registry.get_sink_traits(table), table, rule, incremental=incremental) == "upsert"
@@ -143,7 +142,8 @@ def choose_stream_settings(
         has_cursor: Whether the stream has the field that `choose_cursor_field` returns.
 
     """
-    rule, warnings = merge_stream_rules(spec, name), []
+    rule = merge_stream_rules(spec, name)
+    warnings = []
     compares = registry.get_source(spec.source["plugin"]).compares_runs
     field = _POSITION if (name or compares) and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
     if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
@@ -165,7 +165,8 @@ def choose_stream_settings(
                 f"upsert needs a key, but {keyless}; set key to the fields that identify a record", code="key"
             )
         appends = not required and (not name or compares or rule.cursor or rule.mode == "incremental")
-        field, modes = field if appends else "", ["" if index in lacking else mode for index, mode in enumerate(modes)]
+        field = field if appends else ""
+        modes = ["" if index in lacking else mode for index, mode in enumerate(modes)]
         warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
     if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again
         modes = ["" if mode == "append" != rule.mode else mode for mode in modes]

@@ -119,7 +119,8 @@ class SocketReader:
 
     def _read_messages(self) -> bool:
         """Deliver as many messages as one turn allows. Returns whether there may be more."""
-        receive, end = self._socket.recv, time.monotonic() + MAX_READ_SECONDS
+        receive = self._socket.recv
+        end = time.monotonic() + MAX_READ_SECONDS
         for _ in range(MAX_READS_PER_TURN):
             if self._socket.closed:
                 return False

@@ -98,7 +98,8 @@ class ZapHandler:
     def _authenticate_request(self, request: list[bytes]) -> bytes | None:
         if len(request) != 7 or request[0] != VERSION or request[5] != b"CURVE" or len(request[6]) != 32:
             return None
-        domain, key = request[2], z85.encode(request[6])
+        domain = request[2]
+        key = z85.encode(request[6])
         if domain == MESH_ZAP_DOMAIN:
             node = self._roster.find_admitted_node(key)
             return None if node is None else node.encode()

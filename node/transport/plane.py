@@ -67,7 +67,8 @@ def bind_server_socket(
     socket = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
     _configure_socket(socket, limits)
     socket.curve_server = True
-    socket.curve_publickey, socket.curve_secretkey = pair.public, pair.secret
+    socket.curve_publickey = pair.public
+    socket.curve_secretkey = pair.secret
     socket.zap_domain = domain
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
     socket.ipv6 = ":" in host
@@ -76,7 +77,8 @@ def bind_server_socket(
     except zmq.ZMQError as error:
         socket.close()
         number = error.errno or 0
-        reason, remedy = zmq.strerror(number), REMEDIES.get(number, REMEDY)
+        reason = zmq.strerror(number)
+        remedy = REMEDIES.get(number, REMEDY)
         raise CannotBind(f"cannot listen on {bind}: {reason}; {remedy} (mesh.bind, --mesh)") from error
     return socket
 
@@ -134,7 +136,8 @@ class ZmqPlane:
         self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
         _configure_socket(self._sender, limits)
         self._sender.router_mandatory = True
-        self._sender.curve_publickey, self._sender.curve_secretkey = keys.pair.public, keys.pair.secret
+        self._sender.curve_publickey = keys.pair.public
+        self._sender.curve_secretkey = keys.pair.secret
         self._links: dict[NodeId, _Link] = {}
         self._dialled = 0
         self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())

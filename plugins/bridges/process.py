@@ -35,7 +35,8 @@ LINGER_SECONDS = 5.0
 """Seconds to wait for more output after a program has ended. A child, such as `tee`, may still pass some on."""
 MAX_LOGGED_LINES = 20
 """The most warnings and errors of one process that go to the node's log. All are counted."""
-LINE_BURST, LINES_PER_SECOND = 500, 20
+LINE_BURST = 500
+LINES_PER_SECOND = 20
 """The task's log takes this many lines of a process at once, and this many more for each second that it runs."""
 INHERITED_VARIABLES = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
 """The node's environment variables that a program inherits. Others may hold secrets."""
@@ -85,7 +86,9 @@ class ProgramProcess:
     """
 
     def __init__(self, context: PluginContext, invocation: Invocation, stdin: IO[bytes] | None = None) -> None:
-        self._context, self._invocation, self._stdin = context, invocation, stdin
+        self._context = context
+        self._invocation = invocation
+        self._stdin = stdin
         self.name: str = context.options.program
         self.failure: CollectError | None = None
         self._last_lines: collections.deque[str] = collections.deque(maxlen=3)
@@ -196,7 +199,8 @@ class ProgramProcess:
         self._context.metrics.count(f"{self.name}:{event}", amount)
 
     def _spawn_program(self, folder: Path) -> "subprocess.Popen[bytes]":
-        program, invocation = _get_allowed_program(self._context), self._invocation
+        program = _get_allowed_program(self._context)
+        invocation = self._invocation
         for name, content in invocation.files.items():
             (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
         self._config = (folder / CONFIG_FILE).read_bytes() if CONFIG_FILE in invocation.files else None
@@ -320,7 +324,9 @@ class _Pipe(asyncio.ReadTransport):
     def __init__(self, pipe: IO[bytes], reader: asyncio.StreamReader, on_data: Callable[[bytes], object]) -> None:
         super().__init__()
         self._on_data = on_data
-        self._pipe, self._reader, self._loop = pipe, reader, asyncio.get_running_loop()
+        self._pipe = pipe
+        self._reader = reader
+        self._loop = asyncio.get_running_loop()
         os.set_blocking(pipe.fileno(), False)
         reader.set_transport(self)
         self.resume_reading()

@@ -28,7 +28,9 @@ class ConfigWatcher:
     """Follows the configuration of one process. `text`: the content of its config `file` at the start."""
 
     def __init__(self, context: PluginContext, file: Path, text: bytes) -> None:
-        self._context, self._file, self._text = context, file, text
+        self._context = context
+        self._file = file
+        self._text = text
         self._values = dict(_walk_texts(msgspec.json.decode(self._text), ()))
         self._changes: dict[OptionPath, str] = {}
         self._partial_line = b""
@@ -73,12 +75,14 @@ class ConfigWatcher:
             self.scan_file()
 
     async def _store_value(self, path: OptionPath, value: str) -> None:
-        context, option = self._context, ".".join(map(str, ("config", *path)))
+        context = self._context
+        option = ".".join(map(str, ("config", *path)))
         try:
             is_secret = await context.replace_secret(("config", *path), value)
             problem = "" if is_secret else f'the task has it as plain text; write {path[-1]} = {{ secret = "NAME" }}'
         except OSError as error:
-            is_secret, problem = True, f"this node cannot replace the secret ({error.strerror})"
+            is_secret = True
+            problem = f"this node cannot replace the secret ({error.strerror})"
         if not (is_secret or REFRESH_TOKEN.search(option)):
             return
         table = context.options.config  # the next start of the program gets the new value

@@ -85,7 +85,8 @@ class TapSource(CatalogSource[TapOptions]):
         self._got_message = self._got_stream = False
         self._is_wanted: dict[str, bool] = {}
         """By the names that the tap may use for its streams. Empty if all are wanted."""
-        arguments, files = [*_CONFIG], {"config.json": self.options.config}
+        arguments = [*_CONFIG]
+        files = {"config.json": self.options.config}
         if self.options.catalog != "none":
             arguments += [self.options.catalog, "catalog.json"]
             catalog, _ = await self.load_selection()
@@ -110,7 +111,8 @@ class TapSource(CatalogSource[TapOptions]):
 
     def _narrow_catalog(self, catalog: list[Record]) -> list[Record]:
         """Select only the requested stream and its parents, without which some taps skip it."""
-        named, name = self.match_streams(catalog, "streams", ["*"]), self.request.stream
+        named = self.match_streams(catalog, "streams", ["*"])
+        name = self.request.stream
         for other, entry in sorted(named.items(), key=lambda item: item[0] == name):
             _get_stream_metadata(entry)["selected"] = entry.setdefault("schema", {})["selected"] = False
             aliases = (other, entry.get("stream"), entry.get("stream_alias"))

@@ -65,7 +65,8 @@ class ProgramSink(AppendSink[OptionsT]):
             self._file.write(_encode_lines(messages))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:  # noqa: ARG002 -- the contract's
-        records, self._file = self._file, None
+        records = self._file
+        self._file = None
         if records is None:
             return
         with records, tempfile.TemporaryFile() as whole:
@@ -85,7 +86,9 @@ class ProgramSink(AppendSink[OptionsT]):
 
     def _lock_target(self) -> contextlib.AbstractAsyncContextManager[object]:
         """Let shards and sites take turns: two programs that append to one file would damage it."""
-        locks, options, site = self.context.locks, self.options, self.context.site
+        locks = self.context.locks
+        options = self.options
+        site = self.context.site
         if locks is None or (self.shard.shard == "0" and not site) or not options.appends:
             return contextlib.nullcontext()
         return locks.hold(f"{options.program}.{name_main_task(self.shard.task)}", wait=options.timeout)

@@ -79,7 +79,8 @@ class _Batcher:
     """Cuts the output of one process into batches. `skip`: how many of the coming rows are already stored."""
 
     def __init__(self, context: CollectContext, checkpoint: ProgramCheckpoint) -> None:
-        self._position, self._size = context.resume, context.batch_records
+        self._position = context.resume
+        self._size = context.batch_records
         self._checkpoint = msgspec.structs.replace(checkpoint)
         self._hash = hashlib.blake2b(digest_size=12)
         self._batch: Batch | None = None
@@ -98,8 +99,12 @@ class _Batcher:
             yield self.close_batch()
 
     def close_batch(self, *, done: bool = False) -> Batch:
-        batch, self._batch, checkpoint = self._ensure_batch(""), None, self._checkpoint
-        checkpoint.batch, checkpoint.digest, checkpoint.done = checkpoint.batch + 1, self._hash.hexdigest(), done
+        batch = self._ensure_batch("")
+        self._batch = None
+        checkpoint = self._checkpoint
+        checkpoint.batch = checkpoint.batch + 1
+        checkpoint.digest = self._hash.hexdigest()
+        checkpoint.done = done
         self._position = batch.end = list(msgspec.structs.astuple(checkpoint))
         return batch
 
@@ -133,7 +138,8 @@ class _Batcher:
                 code="program",
             )
         if data.decode() != self._checkpoint.state:  # the same state would bring the same rows again
-            self._checkpoint.state, self._checkpoint.rows = data.decode(), 0
+            self._checkpoint.state = data.decode()
+            self._checkpoint.rows = 0
             self._hash = hashlib.blake2b(digest_size=12)
             self._ensure_batch("")
 
@@ -169,14 +175,17 @@ class ProgramSource(Source[OptionsT]):
         """Raise a CollectError if the program has ended without an error, but its output was not complete."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        checkpoint, self.request = _load_checkpoint(context), context.request
-        self._is_typed, is_empty = context.accepts_columns, True
+        checkpoint = _load_checkpoint(context)
+        self.request = context.request
+        self._is_typed = context.accepts_columns
+        is_empty = True
         while not checkpoint.done:
             batcher = _Batcher(context, checkpoint)
             async with contextlib.aclosing(self._run_program(checkpoint.state, batcher)) as batches:
                 async for batch in batches:
                     batch.stream = self.request.stream or batch.stream or next(iter(self.schemas), "records")
-                    schema, is_empty = self.schemas.get(batch.stream, Schema()), is_empty and not batch.records
+                    schema = self.schemas.get(batch.stream, Schema())
+                    is_empty = is_empty and not batch.records
                     if is_empty and self.request.stream and ProgramCheckpoint(*batch.end).done:
                         yield Batch(batch.stream, [], batch.start, batch.start, schema=schema)
                     batch.schema = schema if batch.records else Schema()
@@ -280,7 +289,8 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         if self._catalog and not self._is_catalog_shared:
-            self._is_catalog_shared, value = True, to_json([request.run, self._catalog])
+            value = to_json([request.run, self._catalog])
+            self._is_catalog_shared = True
             await self.context.cache.put("catalog", {self._build_run_key(request): value}, ttl=RUN_CATALOG_SECONDS)
         return [ShardPlan(key="0")]
 
@@ -289,7 +299,8 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
 
     async def load_selection(self) -> tuple[list[Record], dict[str, Record]]:
         """Return the catalog, and the entries that this start of the program must collect."""
-        request, key = self.request, self._build_run_key(self.request)
+        request = self.request
+        key = self._build_run_key(self.request)
         shared = await self.context.cache.get("catalog", [key]) if request.stream else {}
         run, catalog = from_json(shared[key]) if shared else (None, [])
         catalog = catalog if run == request.run else await self.load_catalog()

@@ -37,13 +37,17 @@ from plugins.changes.log import CatalogChange, Change, Commit, Event, LogSource,
 from plugins.messages import to_idle_seconds
 from plugins.option_decoding import find_nearest_name
 
-WINDOW_SECONDS, WINDOW_EVENTS, WINDOW_BYTES = 0.2, 25_000, 8 << 20
+WINDOW_SECONDS = 0.2
+WINDOW_EVENTS = 25_000
+WINDOW_BYTES = 8 << 20
 """A window ends at the first commit after one of these limits, or within a transaction at twice the size."""
-IDLE_SECONDS, WAIT_SECONDS = 0.02, 0.25
+IDLE_SECONDS = 0.02
+WAIT_SECONDS = 0.25
 """How long the log must be silent to end a window that has changes, and one that has none."""
 IDLE_COMMIT_SECONDS = 10.0
 """The time between two checkpoints without changes. They let the server discard its log."""
-POLL_SECONDS, POLL_SHARE = 2.0, 0.05
+POLL_SECONDS = 2.0
+POLL_SHARE = 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
 _DROPPED = "the source no longer has it; its copy stays as it is"
 _DROPPED_EARLY = "the source no longer has it, and its last changes could not be read; its copy stays without them"
@@ -56,7 +60,9 @@ class LogFollower:
     """One attempt at following the log. `needs_commit`: the last batch was a checkpoint that should be committed."""
 
     def __init__(self, source: LogSource[Any], context: CollectContext) -> None:
-        self._source, self._context, self._task = source, context, context.changes
+        self._source = source
+        self._context = context
+        self._task = context.changes
         self._loads = TableLoads(source, context)
         self._position = ChangePosition(log=None)
         self._emitted = context.resume
@@ -128,8 +134,10 @@ class LogFollower:
             await self._loads.close()
 
     async def _open_log(self) -> None:
-        source, since = self._source, self._context.request.since
-        stored, known = self._context.resume or (since.value if since else None), None
+        source = self._source
+        since = self._context.request.since
+        stored = self._context.resume or (since.value if since else None)
+        known = None
         if stored is not None:
             known = msgspec.convert(stored, ChangePosition)
             known.warnings = []
@@ -140,7 +148,8 @@ class LogFollower:
         self._position.sequence = max(self._position.sequence, now) if self._is_numbered else 0
         self._has_copy = self._is_first and (known is not None or self._task.starts_over)
         await self._poll_catalog()
-        self._is_first, self._has_copy = False, False
+        self._is_first = False
+        self._has_copy = False
 
     def _is_idle(self) -> bool:
         quiet = time.monotonic() - self._changed_at >= to_idle_seconds(self._source.options.idle_timeout)
@@ -173,14 +182,17 @@ class LogFollower:
         self._track_lag()
 
     async def _gather_events(self) -> tuple[list[Event], int]:
-        events, size, began = list[Event](), 0, 0.0
+        events = list[Event]()
+        size = 0
+        began = 0.0
         while True:
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
             idle = IDLE_SECONDS if events or self._loads.by_table else WAIT_SECONDS
             idle = 0 if self._loads.list_reads() else idle
             read, read_bytes = await self._source.read_events(WAIT_SECONDS if is_open else idle)
             events += read
-            size, began = size + read_bytes, began or time.monotonic()
+            size = size + read_bytes
+            began = began or time.monotonic()
             fullness = max(len(events) / WINDOW_EVENTS, size / WINDOW_BYTES)
             is_open = type(events[-1]) is not Commit if events else self._in_transaction
             is_due = not read or fullness >= 1 or time.monotonic() - began >= WINDOW_SECONDS
@@ -215,7 +227,8 @@ class LogFollower:
             return [self._number_record(label, record) for record in records]
         import pyarrow as pa
 
-        first, self._position.sequence = self._position.sequence + 1, self._position.sequence + len(records)
+        first = self._position.sequence + 1
+        self._position.sequence = self._position.sequence + len(records)
         table = records.table.append_column(TABLE, pa.repeat(label, len(records)))
         return Columns(table.append_column(SEQUENCE, pa.array(range(first, first + len(records)), pa.int64())))
 
@@ -236,8 +249,10 @@ class LogFollower:
     def _end_transaction(self, commit: Commit) -> None:
         position = self._position
         if self._seen or commit.time is not None:
-            self._seen, position.delivered = Counter(), {}
-        position.log, self._urgent = commit.position, self._urgent or commit.urgent
+            self._seen = Counter()
+            position.delivered = {}
+        position.log = commit.position
+        self._urgent = self._urgent or commit.urgent
         if commit.time is not None:
             self._behind_since = commit.time
 
@@ -262,7 +277,8 @@ class LogFollower:
 
         During a load, it may lack the old row of a changed key. A row that is gone is left out: a later change says so.
         """
-        table, step = self._get_table(batch), batch.change
+        table = self._get_table(batch)
+        step = batch.change
         assert step is not None
         needs_all = self._task.get_rules(table).needs_full_rows
         needs_all = needs_all or (self._task.mirrors and not step.load and not self._source.options.initial_snapshot)
@@ -294,13 +310,16 @@ class LogFollower:
         if self._log_end is not None and self._source.has_reached(self._position.log, self._log_end[0]):
             self._behind_since = max(self._behind_since or 0, self._log_end[1])
             self._position.synced_at = round(self._log_end[1], 3)
-            self._log_end, self._caught_up = None, True
+            self._log_end = None
+            self._caught_up = True
 
     # ---- the tables
 
     async def _poll_catalog(self) -> None:
         """Compare the tables with their states, and begin or stop their loads."""
-        source, tables, began = self._source, self._position.tables, time.monotonic()
+        source = self._source
+        tables = self._position.tables
+        began = time.monotonic()
         listed = self._listed = set[str]()
 
         def selects(name: str) -> bool:
@@ -353,7 +372,8 @@ class LogFollower:
         return self._task.admit_table(name, is_first_look=self._is_first, is_followed=name in self._position.tables)
 
     async def _update_table(self, name: str, info: TableInfo, load: str) -> None:
-        rules, is_new = self._task.get_rules(name), name not in self._position.tables
+        rules = self._task.get_rules(name)
+        is_new = name not in self._position.tables
         state = self._position.tables.setdefault(name, TableState(refreshed=rules.refreshed))
         version, error = self._unreadable.get(name, (None, ""))
         if problem := info.problem or (error if version == info.version else ""):
@@ -372,7 +392,8 @@ class LogFollower:
                 await self._announce_columns(name)
         state.version = info.version
         if not problem:
-            state.digest, state.refreshed = rules.digest, max(state.refreshed, rules.refreshed)
+            state.digest = rules.digest
+            state.refreshed = max(state.refreshed, rules.refreshed)
 
     async def _announce_columns(self, name: str) -> None:
         """Give the mirror the new columns of a table, although none of its rows may change."""
@@ -380,7 +401,8 @@ class LogFollower:
             self._add_batch(name, "", [], await self._source.read_schema(name))
         except Permanent as error:
             self._loads.record_failure(name, error)
-            self._position.tables[name].live, self._poll_at = False, 0
+            self._position.tables[name].live = False
+            self._poll_at = 0
 
     def _find_reload(self, name: str, state: TableState, info: TableInfo) -> Reload | None:
         rules = self._task.get_rules(name)
@@ -399,12 +421,18 @@ class LogFollower:
         return None
 
     async def _begin_load(self, reload: Reload, load: str) -> None:
-        name, context = reload.table, self._source.context
-        state, info = self._position.tables[name], self._catalog.get(name, TableInfo(None))
+        name = reload.table
+        context = self._source.context
+        state = self._position.tables[name]
+        info = self._catalog.get(name, TableInfo(None))
         has_rows = self._has_copy or state.live or state.ranges is not None or bool(state.status)
         state.live = state.live and reload.compatible and not info.keyless
-        state.load, state.ranges, state.status, state.reason = load, None, "", reload.reason
-        state.refreshes, state.records = state.refreshes or reload.refreshes, 0
+        state.load = load
+        state.ranges = None
+        state.status = ""
+        state.reason = reload.reason
+        state.refreshes = state.refreshes or reload.refreshes
+        state.records = 0
         self._loads.add_load(name, state, keyless=info.keyless)
         self._unreadable.pop(name, None)
         if self._task.mirrors or has_rows:
@@ -421,7 +449,11 @@ class LogFollower:
         self._dropped.pop(name, None)
         if (state.status, state.reason) != (status, reason):
             self._loads.cancel_load(name)
-            state.live, state.load, state.ranges, state.status, state.reason = False, "", None, status, reason
+            state.live = False
+            state.load = ""
+            state.ranges = None
+            state.status = status
+            state.reason = reason
             self._urgent = True
             await self._source.context.alert(
                 f"table {name} is no longer followed: {reason}", critical=status == "stopped"
@@ -434,7 +466,11 @@ class LogFollower:
             if self._task.mirrors:
                 self._add_action(name, "swap", state.load)
             self._loads.cancel_load(name)
-            state.live, state.load, state.refreshes, state.ranges, state.reason = True, "", False, None, ""
+            state.live = True
+            state.load = ""
+            state.refreshes = False
+            state.ranges = None
+            state.reason = ""
         return bool(names)
 
     # ---- the batches
@@ -452,7 +488,8 @@ class LogFollower:
             self._open = {key: batch for key, batch in self._open.items() if key[0] != table}
         self._open.pop((table, load), None)
         refreshes = bool(load) and self._position.tables[table].refreshes
-        step, label = ChangeStep(action=action, load=load, refreshes=refreshes), self._source.options.stream or table
+        step = ChangeStep(action=action, load=load, refreshes=refreshes)
+        label = self._source.options.stream or table
         records = self._number_rows(label, records) if self._is_numbered else records
         self._batches.append(batch := Batch(label, records, None, None, schema=self._schemas[table][1], change=step))
         self._changed_at = time.monotonic()
@@ -477,11 +514,15 @@ class LogFollower:
         state.records += len(records)
         load = state.load if self._task.mirrors else ""
         batch = self._add_batch(table, load, records, page.schema)
-        batch.bytes, batch.rejected = page.bytes, page.rejected
+        batch.bytes = page.bytes
+        batch.rejected = page.rejected
 
     def _flush_window(self, *, final: bool) -> Iterator[Batch]:
         """Yield the batches of the window with their positions, and a checkpoint if one is possible and due."""
-        batches, self._batches, self._open, self.needs_commit = self._batches, [], {}, False
+        batches = self._batches
+        self._batches = []
+        self._open = {}
+        self.needs_commit = False
         has_changes = bool(batches)
         while batches:
             self._parts += 1
@@ -494,21 +535,27 @@ class LogFollower:
         interval = interval if self._is_dirty else IDLE_COMMIT_SECONDS
         self.needs_commit = final or self._urgent or waited >= interval
         if self.needs_commit:
-            self._committed_at, self._is_dirty, self._urgent = time.monotonic(), False, False
+            self._committed_at = time.monotonic()
+            self._is_dirty = False
+            self._urgent = False
         if has_changes or self.needs_commit:
             checkpoint = Batch("", [], None, None, change=ChangeStep(continues=False))
             yield self._chain_batch(checkpoint, self._build_checkpoint())
 
     def _chain_batch(self, batch: Batch, end: Any) -> Batch:
-        batch.start, batch.end, self._emitted = self._emitted, end, end
+        batch.start = self._emitted
+        batch.end = end
+        self._emitted = end
         return batch
 
     def _build_checkpoint(self) -> Any:
-        position, now = self._position, self._source.context.clock()
+        position = self._position
+        now = self._source.context.clock()
         if self._in_transaction:
             position.delivered = dict(self._seen | Counter(position.delivered))
         is_current = self._log_end is None and time.monotonic() - self._changed_at >= POLL_SECONDS
-        position.step, position.at = position.step + 1, round(now, 3)
+        position.step = position.step + 1
+        position.at = round(now, 3)
         position.lag = 0 if is_current else round(max(0, now - (self._behind_since or now)), 3)
         position.lag_bytes = self._source.measure_distance(position.log, self._latest_end)
         return msgspec.to_builtins(position)

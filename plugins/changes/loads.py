@@ -46,7 +46,8 @@ class TableLoads:
     """The loads in progress, by table. `failures`: table -> why it could not be read; the caller removes them."""
 
     def __init__(self, source: LogSource[Any], context: CollectContext) -> None:
-        self._source, self._context = source, context
+        self._source = source
+        self._context = context
         self._cancelled: set[asyncio.Task[Any]] = set()
         self.by_table: dict[str, TableLoad] = {}
         self.failures: dict[str, Permanent] = {}
@@ -123,7 +124,8 @@ class TableLoads:
         for load, part, table in self._list_due_reads():
             if free <= 0 and not (load.keyless and part is not None):
                 continue
-            load.reads[part], free = asyncio.create_task(self._read_part(table, load, part)), free - 1
+            load.reads[part] = asyncio.create_task(self._read_part(table, load, part))
+            free = free - 1
 
     def _list_due_reads(self) -> Iterator[tuple[TableLoad, int | None, str]]:
         for table, load in self.by_table.items():

@@ -35,7 +35,8 @@ class ChangeSource(LogSource[OptionsT]):
         self, stream: str, selection: RowSelection, context: CollectContext
     ) -> AsyncGenerator[Batch, None]:
         del selection  # the caller selects the rows again
-        part, label = self.whole_table, self.options.stream or stream  # type: ignore[attr-defined]  # see LogSource
+        part = self.whole_table
+        label = self.options.stream or stream  # type: ignore[attr-defined]  # see LogSource
         while part is not None:
             page = await self.read_page(stream, part, context)
             yield Batch(label, page.records, None, None, schema=page.schema, rejected=page.rejected)

@@ -66,10 +66,13 @@ class Connection:
 
     def __init__(self, context: PluginContext, **settings: Any) -> None:
         self._options: ClickHouseOptions = context.options
-        self._network, self._settings, self._url = context.network, settings, urlsplit(self._options.url)
+        self._network = context.network
+        self._settings = settings
+        self._url = urlsplit(self._options.url)
         self._client: Any = None
         self._pool: Any = None
-        self.database, self.site = unquote(self._url.path.strip("/")), context.site
+        self.database = unquote(self._url.path.strip("/"))
+        self.site = context.site
 
     async def execute(self, statement: str, **settings: Any) -> bytes:
         """Run a statement. Statements with the same `query_id` run one after the other, whoever sends them."""
@@ -125,7 +128,9 @@ class Connection:
                 response.close()
 
     def close(self) -> None:
-        pool, self._pool, self._client = self._pool, None, None
+        pool = self._pool
+        self._pool = None
+        self._client = None
         if pool is not None:
             from clickhouse_connect.driver import httputil
 
@@ -135,7 +140,8 @@ class Connection:
     async def _get_client(self) -> Any:
         if self._client is None:
             url = self._url
-            host, port = url.hostname or "", url.port or SYSTEM.ports[url.scheme]
+            host = url.hostname or ""
+            port = url.port or SYSTEM.ports[url.scheme]
             address = "" if get_route(self._network).tunnel else await resolve_host(self._network, host, port)
             with self._translate_errors():
                 self._client = await asyncio.to_thread(self._connect, host, port, address, asyncio.get_running_loop())
@@ -147,7 +153,8 @@ class Connection:
         from clickhouse_connect.driver import httputil
 
         logging.getLogger("clickhouse_connect").setLevel(logging.ERROR)  # it would print each error that it raises
-        route, is_secure = get_route(self._network), self._url.scheme == "clickhouses"
+        route = get_route(self._network)
+        is_secure = self._url.scheme == "clickhouses"
         if route.tls is not None and not is_secure:
             raise build_plain_scheme_error("clickhouse")
 
@@ -198,14 +205,16 @@ class Connection:
             raise self._explain_error(error) from None
 
     def _explain_error(self, error: Exception) -> CollectError:
-        server, text = self._url.netloc.rpartition("@")[2], " ".join(str(error).split())
+        server = self._url.netloc.rpartition("@")[2]
+        text = " ".join(str(error).split())
         if (match := re.search(r"Code: (\d+)\. (?:DB::Exception: )?(.*?)(?: \(version | \(for url |$)", text)) is None:
             remedy = "check the host, the scheme and the HTTP port in url"
             unreachable = Retryable(
                 f"no answer from ClickHouse at {server}: {text[:500]}; {remedy}", code="unreachable"
             )
             return explain_certificate_error(server, text) or unreachable
-        number, reason = int(match[1]), f"{server}: {match[2][:1000]}"
+        number = int(match[1])
+        reason = f"{server}: {match[2][:1000]}"
         if (code := _ERROR_CODES.get(number)) == "credentials":
             user = unquote(self._url.username or "default")
             return Permanent(f"{server} refused the login of {user}; check the user and the password", code=code)

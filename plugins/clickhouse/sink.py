@@ -116,9 +116,12 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     # ---- a shard
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        self._shard, self._store = context, self._open_store(context.task)
+        self._store = self._open_store(context.task)
+        self._shard = context
         self._preparer = TablePreparer(self._db, self._store, self.context)
-        self._stagers, self._swaps, self._loads = {}, {}, {}
+        self._stagers = {}
+        self._swaps = {}
+        self._loads = {}
         self._is_mirror = context.changes and context.mode == "upsert"
         while True:
             state = await self._store.load_state()
@@ -167,10 +170,12 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         if write.name not in self._stagers:
             if write.starts_over or (stored := await find_storage(self._db, write.name)) is None:
                 return
-            write.layout, write.key = stored.name.removesuffix(write.name) or write.layout, stored.schema.key
+            write.layout = stored.name.removesuffix(write.name) or write.layout
+            write.key = stored.schema.key
         stager = await self._get_stager(write)
         await self._drop_staged(stager)
-        stager.write.staged, stager.write.replaces = {}, True
+        stager.write.staged = {}
+        stager.write.replaces = True
         stager.end_table()
         await stager.stage_batch(Batch("", [], None, None), self._records)
 
@@ -184,7 +189,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         return name
 
     def _plan_write(self, batch: Batch, step: ChangeStep) -> StagedWrite:
-        context, name = self._shard, self._name_table(batch.stream)
+        context = self._shard
+        name = self._name_table(batch.stream)
         key = batch.schema.key if self._is_mirror else context.key or batch.schema.key
         if step.load:
             name = self._store.prefix + hashlib.blake2b(f"{step.load} {name}".encode(), digest_size=8).hexdigest()
@@ -204,7 +210,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         visible = StagedWrite(name, load.layout, load.key, replaces=True, starts_over=True)
         stored = await find_storage(self._db, name)
         if self.context.site and stored is not None:  # an action has no key; the swap compares that of the load
-            visible.layout, visible.key = stored.name.removesuffix(name), stored.schema.key
+            visible.layout = stored.name.removesuffix(name)
+            visible.key = stored.schema.key
         await self._preparer.claim_table(visible, stored)
 
     async def _get_stager(self, write: StagedWrite) -> TableStager:
@@ -219,7 +226,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
             if self.context.site and (
                 shared := await find_storage(self._db, write.visible) if write.is_load else stored
             ):
-                stored, is_kept = shared, True
+                stored = shared
+                is_kept = True
             staged = merge_columns((), self._run.columns.get(write.name, []))
             stager.adopt_columns(stored if is_kept else None, staged)
         return self._stagers[write.name]
@@ -256,7 +264,9 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 write.replaces = write.starts_over = False
             if name in self._swaps or any(name == load.name for load in self._swaps.values()):
                 del self._stagers[name]
-        self._swaps, self._loads, self._offered = {}, {}, self._offered if self._run.is_staged else set()
+        self._swaps = {}
+        self._loads = {}
+        self._offered = self._offered if self._run.is_staged else set()
 
     def _record_staged_rows(self, state: State) -> None:
         if PLACEHOLDER in self.options.table and self._stagers:
@@ -288,7 +298,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 visible = StagedWrite(name, transfer.layout, loaded.schema.key, replaces=True)
                 prepared = await self._preparer.prepare_partition(visible, [loaded], state)
                 assert prepared is not None
-                transfer, state.garbage = prepared[0], [*state.garbage, loaded.name]
+                transfer = prepared[0]
+                state.garbage = [*state.garbage, loaded.name]
             state.transfers.append(transfer)
             state.min_rows[name] = state.min_rows.pop(write.name, 0)
             state.loads.pop(name, None)
@@ -298,10 +309,13 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         self, preparer: TablePreparer, advance: Callable[[State], Awaitable[Sequence[StagedWrite] | None]]
     ) -> None:
         """Commit the state that `advance` has changed, with the writes that it returns; nothing if it returns None."""
-        store, prepared, valid_for = preparer.store, list[tuple[Transfer, int]](), None
+        store = preparer.store
+        prepared = list[tuple[Transfer, int]]()
+        valid_for = None
         while True:
             state = await store.load_state()
-            number, alterations = state.number, state.alterations
+            number = state.number
+            alterations = state.alterations
             if (writes := await advance(state)) is None:
                 return
             if valid_for != alterations:
@@ -412,7 +426,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         return f"{count} {total}"
 
     async def take_over(self, task: str) -> None:
-        owners, store = StateStore(self._db, "", self.options.table), self._open_store(task)
+        owners = StateStore(self._db, "", self.options.table)
+        store = self._open_store(task)
         while not await owners.commit_state(replace(await owners.load_state(), identity=task)):
             pass
         while (state := await store.load_state()).published is None:
@@ -428,7 +443,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
                 return
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        stored, table = await super().describe_copy(copy), await describe_rows(self._db, self._name_table(copy.stream))
+        stored = await super().describe_copy(copy)
+        table = await describe_rows(self._db, self._name_table(copy.stream))
         remedy = f"only an upsert can change single rows; to replace the copy, run `{self.context.refresh_command}`"
         return replace(
             stored,
@@ -450,7 +466,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Commit newer versions of the rows. The positions stay as they are."""
         self._store = self._open_store(copy.task)
-        preparer, name = TablePreparer(self._db, self._store, self.context), self._name_table(copy.stream)
+        preparer = TablePreparer(self._db, self._store, self.context)
+        name = self._name_table(copy.stream)
         stager = self._stagers[name] = TableStager(preparer, StagedWrite(name, VERSIONS, copy.key), is_mirror=True)
         sweeps = (await self._store.load_state()).sweeps
         stager.adopt_columns(await find_storage(self._db, name), [])
@@ -460,14 +477,16 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         except RecordsRefused as error:
             raise Permanent(f"a row of the repair is refused: {error}", code="not-repairable") from None
         await stager.insert_pending()
-        is_repaired, attempts = False, iter(range(_REPAIR_ATTEMPTS))
+        attempts = iter(range(_REPAIR_ATTEMPTS))
+        is_repaired = False
 
         async def advance(state: State) -> Sequence[StagedWrite] | None:
             nonlocal is_repaired
             stored = [batch async for batch in self.read_copy(copy, repair.selection)]
             is_current = next(attempts, None) is not None and state.sweeps == sweeps
             is_repaired = is_current and digest_rows(stored) == repair.digest
-            state.garbage, state.alterations = [*stager.write.staged], state.alterations + 1
+            state.garbage = [*stager.write.staged]
+            state.alterations = state.alterations + 1
             return [stager.write] if is_repaired else None
 
         await self._commit_writes(preparer, advance)

@@ -94,20 +94,26 @@ class ClickHouseSource(Source[ClickHouseSourceOptions]):
 
         table = await self._require_table(context.request.stream or self.options.table)
         require_planned_columns(context.shard, table.name, [*table.schema.index_fields()])
-        position, count, checksum = context.resume, 0, 0
+        position = context.resume
+        count = 0
+        checksum = 0
         stored = position or [0, "0"]
         async with contextlib.aclosing(read_table(self._db, table, is_ordered=True)) as blocks:
             async for block in blocks:
-                rest, size = block, context.batch_bytes * len(block) // (block.nbytes or 1)
+                rest = block
+                size = context.batch_bytes * len(block) // (block.nbytes or 1)
                 while len(rest):
                     is_stored = count < stored[0]
                     rows = rest.slice(0, stored[0] - count if is_stored else max(min(context.batch_records, size), 1))
-                    rest, count = rest.slice(len(rows)), count + len(rows)
+                    rest = rest.slice(len(rows))
+                    count = count + len(rows)
                     checksum = (checksum + pc.sum(rows[_HASH]).as_py()) % 2**64
                     if count == stored[0] and str(checksum) != stored[1]:
                         raise _build_change_error(table)
                     if not is_stored:
-                        columns, start, position = Columns(rows.drop_columns(_HASH)), position, [count, str(checksum)]
+                        columns = Columns(rows.drop_columns(_HASH))
+                        start = position
+                        position = [count, str(checksum)]
                         records = columns if context.accepts_columns else columns.to_json_records()
                         yield Batch(table.name, records, start, position, rows.nbytes, schema=table.schema)
         if count < stored[0]:
@@ -145,9 +151,11 @@ async def describe_rows(db: Connection, name: str) -> Table | None:
 
 def match_keys(table: Table, key: Sequence[str], keys: Sequence[Sequence[Any]] | None) -> str:
     """Return a condition that at least the rows with these keys meet. It uses the fields with integers or texts."""
-    conditions, fields = ["1"], table.schema.index_fields()
+    conditions = ["1"]
+    fields = table.schema.index_fields()
     for index, name in enumerate(key if keys and len(keys) <= _MAX_MATCHED_KEYS else ()):
-        values, kind = [row[index] for row in keys or ()], fields[name].type.kind if name in fields else ""
+        values = [row[index] for row in keys or ()]
+        kind = fields[name].type.kind if name in fields else ""
         if kind in types.INTEGER_RANGES and all(type(value) is int for value in values):
             conditions.append(f"{quote_name(name)} IN ({', '.join(map(str, values))})")
         elif kind == "text" and all(type(value) is str for value in values):
@@ -182,7 +190,8 @@ async def read_table(
 
 def _select_column(name: str, native: str) -> str:
     """Select a column in a type that every version of the server sends as the same Arrow type."""
-    own, column = parse_native_type(native), quote_name(name)
+    own = parse_native_type(native)
+    column = quote_name(name)
     if native.startswith(("Variant", "Dynamic")):
         return f"if(isNull({column}), NULL, toString({column}))"
     if own is None or own in (types.DECIMAL, types.JSON):

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 _INSERT_BYTES = 16 << 20
 """Batches are gathered up to this size, because the server writes and syncs a part for each insert."""
 _DATE_RANGES = {"Date": ("1970-01-01", "2149-06-06"), "DateTime": ("1970-01-01", "2106-02-06")}
-_OLD_RANGE, _FULL_RANGE = ("1900-01-01", "2299-12-31"), ("0001-01-01", "9999-12-31")
+_OLD_RANGE = ("1900-01-01", "2299-12-31")
+_FULL_RANGE = ("0001-01-01", "9999-12-31")
 """The days that Date32 and DateTime64 hold in older and in newer servers. They would store others as wrong days."""
 _FULL_RANGE_QUERY = (
     "SELECT toString(toDate32('0001-01-01')) = '0001-01-01' "
@@ -39,8 +40,13 @@ class TableStager:
     """Stages rows for one table. `write`: those that are not committed yet. `columns`: the columns that they need."""
 
     def __init__(self, preparer: TablePreparer, write: StagedWrite, *, is_mirror: bool) -> None:
-        self._preparer, self._db, self.write, self._is_mirror = preparer, preparer.db, write, is_mirror
-        self._table, self._count, self._seen = "", 0, set[str]()
+        self._preparer = preparer
+        self._db = preparer.db
+        self.write = write
+        self._is_mirror = is_mirror
+        self._table = ""
+        self._count = 0
+        self._seen = set[str]()
         self._pending: list[pa.Table] = []
         self._pending_bytes = 0
         self._days: tuple[str, str] | None = None
@@ -48,7 +54,8 @@ class TableStager:
 
     def adopt_columns(self, stored: Table | None, staged: list[Field]) -> None:
         """Start from the columns of the destination, and those that other shards have staged."""
-        context, key = self._preparer.context, self.write.key if self.write.layout else ()
+        context = self._preparer.context
+        key = self.write.key if self.write.layout else ()
         self._fixed = stored if stored and (context.site or not stored.is_made) else None
         known = {field.name: field for field in (*(stored.schema.fields if stored else ()), *staged)}
         self._evolution = SchemaEvolution(
@@ -79,7 +86,9 @@ class TableStager:
             return
         if columns != self.columns or not self._table:
             await self.insert_pending()
-            self._table, self._count, self.columns = self._preparer.store.name_table(), 0, columns
+            self._table = self._preparer.store.name_table()
+            self._count = 0
+            self.columns = columns
             await self._db.execute(
                 f"CREATE TABLE {self._table} ({', '.join(map(format_column, columns))}, {VERSION} UInt64, "
                 f"{DELETED} UInt8) ENGINE = MergeTree ORDER BY () SETTINGS {DURABLE}"
@@ -102,7 +111,9 @@ class TableStager:
         """Send the batches that were gathered. A commit must call this first."""
         import pyarrow as pa
 
-        tables, self._pending, self._pending_bytes = self._pending, [], 0
+        tables = self._pending
+        self._pending = []
+        self._pending_bytes = 0
         if tables:
             await self._db.insert_table(self._table, pa.concat_tables(tables))
 
@@ -114,7 +125,9 @@ class TableStager:
 
     def end_table(self) -> None:
         """Begin a new staging table with the next batch, and forget the batches that were not sent."""
-        self._table, self._pending, self._pending_bytes = "", [], 0
+        self._table = ""
+        self._pending = []
+        self._pending_bytes = 0
 
     async def convert_batch(self, batch: Batch) -> "pa.Table":
         """Return the rows in the types of their columns. Raises RecordsRefused."""
@@ -130,7 +143,8 @@ class TableStager:
         own = _drop_change_fields(batch) if self._is_mirror else batch
         try:
             if (table := self._evolution.cast_table(own)) is None:
-                values, get_column = self._evolution.convert_batch(own), self._evolution.get_column
+                values = self._evolution.convert_batch(own)
+                get_column = self._evolution.get_column
                 table = pa.table({name: arrow.build_array(values[name], get_column(name).type) for name in values})
         except RecordsRefused as refused:
             originals = {id(copy): record for copy, record in zip(own.records, batch.records, strict=True)}
@@ -171,7 +185,8 @@ class TableStager:
 
     def _require_fillable(self, column: Field) -> str:
         """Return the type of a column as SQL. Raises Permanent if the sink cannot write it."""
-        own, fixed = format_type(column.type), self._fixed
+        own = format_type(column.type)
+        fixed = self._fixed
         native = unwrap_type(fixed.native.get(column.name, own)) if fixed else own
         if column.name.startswith(INTERNAL_PREFIX) or not column.name:
             reason = f"a column needs a name that does not begin with {INTERNAL_PREFIX}"
@@ -191,9 +206,11 @@ def _find_outliers(values: "pa.ChunkedArray", column: Field, first: str, last: s
 
     is_date = column.type.kind == "date"
     step = times.DAY if is_date else types.NANOSECONDS[column.type.unit]
-    low, high = times.parse_instant(first) // step, (times.parse_instant(last) + times.DAY) // step - 1
+    low = times.parse_instant(first) // step
+    high = (times.parse_instant(last) + times.DAY) // step - 1
     ticks = values.cast(pa.int32() if is_date else pa.int64())
-    low, high = max(low, 2 - 2**63), min(high, 2**63 - 2)
+    low = max(low, 2 - 2**63)
+    high = min(high, 2**63 - 2)
     if all(tick is None or low <= tick <= high for tick in pc.min_max(ticks).as_py().values()):
         return []
     return list(pc.indices_nonzero(pc.or_(pc.less(ticks, low), pc.greater(ticks, high))).to_pylist())

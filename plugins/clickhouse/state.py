@@ -26,8 +26,10 @@ from plugins.clickhouse.columns import MARK, describe_tables, format_column
 from plugins.clickhouse.connection import INTERNAL_PREFIX, Connection, quote_name, quote_text
 
 STATE = f"{INTERNAL_PREFIX}state"
-VERSION, DELETED = f"{INTERNAL_PREFIX}version", f"{INTERNAL_PREFIX}deleted"
-VERSIONS, COUNTS = f"{INTERNAL_PREFIX}versions_", f"{INTERNAL_PREFIX}counts_"
+VERSION = f"{INTERNAL_PREFIX}version"
+DELETED = f"{INTERNAL_PREFIX}deleted"
+VERSIONS = f"{INTERNAL_PREFIX}versions_"
+COUNTS = f"{INTERNAL_PREFIX}counts_"
 """Prefixes of the table behind a view: it has the versions of each key, or the inserts and deletes of keyless rows."""
 LAYOUTS = (VERSIONS, COUNTS, "")
 DURABLE = "fsync_after_insert = 1, fsync_part_directory = 1"
@@ -85,10 +87,13 @@ class StateStore:
     """The state of a task in a destination. Without a task, its `identity` is the task that owns the table."""
 
     def __init__(self, db: Connection, task: str, table: str) -> None:
-        self._db, self.task = db, task
+        self._db = db
+        self.task = task
         self._key = hashlib.blake2b(msgspec.json.encode([task, table]), digest_size=8).hexdigest()
         self._row = f"{STATE} WHERE id = '{self._key}'"
-        self._label, self._exists, self._finished = f"{task} {table}".strip(), False, [""]
+        self._label = f"{task} {table}".strip()
+        self._exists = False
+        self._finished = [""]
         self._table = table
         self.prefix = f"{INTERNAL_PREFIX}{self._key}_"
 
@@ -111,7 +116,8 @@ class StateStore:
         """Complete the last commit, and return the state for the caller to change and `commit_state`."""
         state = await self.read_state()
         await self._finish_commit(state)
-        state.transfers, state.garbage = [], []
+        state.transfers = []
+        state.garbage = []
         return state
 
     async def commit_state(self, state: State) -> bool:
@@ -122,7 +128,8 @@ class StateStore:
                 "ENGINE = ReplacingMergeTree(number) ORDER BY id "
                 f"SETTINGS non_replicated_deduplication_window = 1000, {DURABLE}"
             )
-        token, commit = f"{self._key} {state.commits[-1:]}", secrets.token_hex(8)
+        token = f"{self._key} {state.commits[-1:]}"
+        commit = secrets.token_hex(8)
         new = msgspec.structs.replace(state, number=state.number + 1, commits=[*state.commits, commit][-_KEPT_COMMITS:])
         new.format = STATE_FORMAT
         text = msgspec.json.encode(new).decode()
@@ -158,10 +165,8 @@ class StateStore:
 
     async def _finish_commit(self, state: State) -> None:
         if (state.transfers or state.garbage) and state.commits[-1:] != self._finished:
-            existing, prepared = (
-                await self._list_tables(),
-                {transfer.prepared: transfer for transfer in state.transfers},
-            )
+            existing = await self._list_tables()
+            prepared = {transfer.prepared: transfer for transfer in state.transfers}
             for name in filter(existing.__contains__, prepared):
                 await self._finish_transfer(prepared[name])
             for name in filter(existing.__contains__, state.garbage):
@@ -183,7 +188,8 @@ class StateStore:
         await self.drop_table(transfer.prepared, query_id=transfer.prepared)
 
     async def _list_statements(self, transfer: Transfer) -> list[str]:
-        prepared, target = quote_name(transfer.prepared), quote_name(transfer.layout + transfer.name)
+        prepared = quote_name(transfer.prepared)
+        target = quote_name(transfer.layout + transfer.name)
         if transfer.site:
             return await self._list_site_statements(transfer)
         has_view = transfer.layout and not transfer.is_load
@@ -206,8 +212,10 @@ class StateStore:
 
     async def _list_site_statements(self, transfer: Transfer) -> list[str]:
         """Both tables must have the same columns. Each statement names the prepared table, to stop a frozen writer."""
-        name, site = transfer.layout + transfer.name, quote_text(transfer.site)
-        prepared, target = transfer.prepared, quote_name(name)
+        name = transfer.layout + transfer.name
+        site = quote_text(transfer.site)
+        prepared = transfer.prepared
+        target = quote_name(name)
         tables = await describe_tables(self._db, [prepared, name])
         lacking = (
             [column for column in tables[name].native.items() if column[0] not in tables[prepared].native]

@@ -149,7 +149,8 @@ class TablePreparer:
             raise build_twin_error("table", name, twins[0][0])
 
     async def _claim_for_sites(self, write: StagedWrite, stored: Table | None) -> None:
-        owners, sites = StateStore(self.db, "", write.name), name_sites_owner(self.store.task)
+        owners = StateStore(self.db, "", write.name)
+        sites = name_sites_owner(self.store.task)
         while (owner := await owners.read_state()).identity != sites and stored is None:
             await self._refuse_twin(write.name)
             await owners.commit_state(replace(owner, identity=sites))
@@ -172,7 +173,8 @@ class TablePreparer:
 
     async def prepare_transfer(self, write: StagedWrite, state: State) -> tuple[Transfer, int] | None:
         """Fill a new table. Also returns the `min_rows` after its transfer. None: there is no column."""
-        stored, staged = await find_storage(self.db, write.name), await describe_tables(self.db, write.staged)
+        stored = await find_storage(self.db, write.name)
+        staged = await describe_tables(self.db, write.staged)
         if write.continues and not write.replaces and (loss := describe_loss(write.name, stored, state)):
             raise Permanent(f"{loss}; to load it again, run `{self.context.refresh_command}`", code="sink-behind")
         await self.claim_table(write, stored)
@@ -210,7 +212,8 @@ class TablePreparer:
         """Like `prepare_transfer`, for a shared table. `sources`: the tables of `write.staged`, or a finished load."""
         if (stored := await self._extend_shared_table(write, sources)) is None:
             return None
-        fields, site = [*stored.schema.fields], self.context.site
+        fields = [*stored.schema.fields]
+        site = self.context.site
         transfer = Transfer(self.store.name_table(), write.name, write.layout, write.replaces, site=site)
         await self._copy_structure(transfer.prepared, stored, [], [])
         for order, name in enumerate(write.staged):
@@ -230,7 +233,8 @@ class TablePreparer:
         columns = {
             field.name: choose_shared_field(replace(field, nullable=field.name not in required)) for field in needed
         }
-        name, turn = write.layout + write.name, f"{self.db.database} {write.name} columns"
+        name = write.layout + write.name
+        turn = f"{self.db.database} {write.name} columns"
         while (stored := await find_storage(self.db, write.name)) or columns:
             await self.claim_table(write, stored)
             if stored is None:

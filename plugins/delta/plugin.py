@@ -6,17 +6,20 @@ from plugins.lakes.sink import LakeSink
 from plugins.lakes.source import LakeSource
 from plugins.lakes.table import LakeSinkOptions, LakeSourceOptions
 
-SCHEMES, REQUIREMENT = ("s3", "az", "abfs", "abfss"), ("deltalake", "delta")
+SCHEMES = ("s3", "az", "abfs", "abfss")
+REQUIREMENT = ("deltalake", "delta")
 
 
 class DeltaSourceOptions(LakeSourceOptions, kw_only=True):
     azure: Azure | None = None
-    schemes, requirement = SCHEMES, REQUIREMENT
+    schemes = SCHEMES
+    requirement = REQUIREMENT
 
 
 class DeltaSinkOptions(LakeSinkOptions, kw_only=True):
     azure: Azure | None = None
-    schemes, requirement = SCHEMES, REQUIREMENT
+    schemes = SCHEMES
+    requirement = REQUIREMENT
 
 
 class DeltaSource(LakeSource[DeltaSourceOptions]):

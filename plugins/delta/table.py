@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 CHECKPOINT_INTERVAL = 50
 """Commits between two checkpoints. Each load of the table reads the commits after the last one."""
 RETENTION = "collect.retentionDays"
-REMOVAL_RETENTION, LOG_RETENTION = "delta.deletedFileRetentionDuration", "delta.logRetentionDuration"
+REMOVAL_RETENTION = "delta.deletedFileRetentionDuration"
+LOG_RETENTION = "delta.logRetentionDuration"
 DERIVED = "collect.partition"
 """In the metadata of a column that holds a part of a time, such as `sold_month`: its entry of `partition`."""
 _NAMES = {"int8": "byte", "int16": "short", "int32": "integer", "int64": "long", "float32": "float"}
@@ -101,14 +102,16 @@ class _Log(msgspec.Struct):
 
 
 class DeltaLakeTable(LakeTable[Any]):
-    metadata_folder, partitions_empty_text = LOG_FOLDER, False
+    metadata_folder = LOG_FOLDER
+    partitions_empty_text = False
     uri: str
     guard: LogGuard
     storage: dict[str, str] | None = None
 
     @classmethod
     async def open(cls, context: PluginContext, writer: str = "") -> Self:
-        table, path = await super().open(context, writer), context.options.path
+        table = await super().open(context, writer)
+        path = context.options.path
         if is_url(path):
             access = resolve_access(context.options)
             authority, _, folder = path.partition("://")[2].partition("/")
@@ -221,7 +224,8 @@ class DeltaLakeTable(LakeTable[Any]):
         if nested := next((name for name in wanted if _PHYSICAL_NAME in str(log.fields[names[name]]["type"])), ""):
             reason = f"the column {names[nested]} has fields with column mapping, which is not supported"
             raise Permanent(f"{self.options.path}: {reason}; export the table without it", code="table")
-        mask, start = self._read_mask(log, file.name) if file.name in log.masked else None, 0
+        mask = self._read_mask(log, file.name) if file.name in log.masked else None
+        start = 0
         for stored in super().read_file(snapshot, file, wanted):
             rows = (
                 stored.rename_columns([names[name] for name in stored.column_names]) if stored.num_columns else stored
@@ -270,7 +274,8 @@ class DeltaLakeTable(LakeTable[Any]):
         return log.masks[name]
 
     def commit(self, base: Snapshot | None, change: TableCommit) -> bool:
-        now, log = int(self.context.clock() * 1000), base.handle if base else None
+        now = int(self.context.clock() * 1000)
+        log = base.handle if base else None
         if log and change.removed and not change.is_compaction and _get_settings(log).get("delta.appendOnly") == "true":
             reason = "rows would change, but the table has delta.appendOnly; unset it, or use another mode"
             raise Permanent(f"{self.options.path}: {reason}", code="sink-unwritable")
@@ -309,7 +314,8 @@ class DeltaLakeTable(LakeTable[Any]):
 
     def _describe_table(self, log: _Log | None, change: TableCommit, now: int) -> list[dict[str, Any]]:
         """Return the actions that give the table its columns, and the features that they need."""
-        fields, old = [], log.fields if log else {}
+        fields = []
+        old = log.fields if log else {}
         for field in change.schema.fields:
             is_same = field.name in old and _parse_type(old[field.name]["type"]) == field.type
             fields.append({**old[field.name], "nullable": field.nullable} if is_same else _format_field(field))
@@ -334,7 +340,8 @@ class DeltaLakeTable(LakeTable[Any]):
 
     def _choose_settings(self, log: _Log | None, change: TableCommit) -> dict[str, str]:
         """In a table of our making, let the log remember snapshots and removed files until `expire` has seen them."""
-        settings, retention = _get_settings(log) if log else {RETENTION: ""}, self.options.retention_days
+        settings = _get_settings(log) if log else {RETENTION: ""}
+        retention = self.options.retention_days
         if change.own_columns:
             settings = {**settings, COLUMNS_PROPERTY: change.own_columns}
         if settings.get(RETENTION, str(retention)) == str(retention):
@@ -361,7 +368,8 @@ def _get_settings(log: _Log) -> dict[str, str]:
 
 
 def _find_obstacle(log: _Log) -> str:
-    protocol, settings = log.table.protocol(), _get_settings(log)
+    protocol = log.table.protocol()
+    settings = _get_settings(log)
     if unknown := sorted({*(protocol.writer_features or ())} - _KNOWN_FEATURES):
         return f"it has the feature {unknown[0]}"
     if settings.get(_MAPPING_MODE, "none") != "none":
@@ -393,12 +401,16 @@ def _describe_file(file: DataFile, change: TableCommit) -> dict[str, Any]:
 
 
 def _format_statistics(file: DataFile, schema: Schema) -> str:
-    lows, highs, nulls, fields = {}, {}, {}, schema.index_fields()
+    lows = {}
+    highs = {}
+    nulls = {}
+    fields = schema.index_fields()
     for name, (low, high, count) in file.bounds.items():
         if name not in file.partition:
             with contextlib.suppress(OverflowError):  # a year after 9999
                 kind = fields[name].type.kind
-                lows[name], highs[name] = _format_bound(low, kind), _format_bound(high, kind, up=True)
+                lows[name] = _format_bound(low, kind)
+                highs[name] = _format_bound(high, kind, up=True)
             nulls[name] = count
     return to_text({"numRecords": file.rows, "minValues": lows, "maxValues": highs, "nullCount": nulls})
 

@@ -91,7 +91,8 @@ class FieldComparer:
         if typed is None:
             typed, others = self._convert_values(values, is_source=is_source)
         else:
-            typed, others = typed.combine_chunks(), pa.nulls(len(typed), pa.string())
+            typed = typed.combine_chunks()
+            others = pa.nulls(len(typed), pa.string())
         typed = typed.storage if isinstance(typed, pa.ExtensionArray) else typed
         if self.is_padded:
             typed = pc.utf8_rtrim(typed, " ")

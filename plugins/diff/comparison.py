@@ -27,7 +27,8 @@ from plugins.diff.layout import OTHER_FIELDS, RowLayout
 from plugins.diff.results import ComparisonResult, DifferenceKind, RowDifference
 from plugins.diff.spill import PARTITIONS, Spill
 
-WINDOW_ROWS, WINDOW_BYTES = 10_000, 4 << 20
+WINDOW_ROWS = 10_000
+WINDOW_BYTES = 4 << 20
 """A window is filled until it has one of these sizes. A smaller one costs more calls of Arrow for each row."""
 MAX_PARTITION_BYTES = 8 << 20
 """Bytes of the rows that are compared at once. If all of them differ, Python needs about twenty times as much."""
@@ -72,8 +73,10 @@ async def compare_batches(
                 side.rows = side.rows.slice(0, 0)
         await comparison.compare_unmatched()
     result = comparison.result
-    result.source_rows, result.stored_rows = sides[0].count, sides[1].count
-    result.missing_columns, result.substitutes = layout.missing_columns, dict(layout.substitutes)
+    result.source_rows = sides[0].count
+    result.stored_rows = sides[1].count
+    result.missing_columns = layout.missing_columns
+    result.substitutes = dict(layout.substitutes)
     return result
 
 
@@ -98,17 +101,24 @@ class _Side:
         keys: pa.Array | None,
         first: Batch | None,
     ) -> None:
-        self._layout, self._batches, self._selection, self._keys = layout, batches, selection, keys
-        self._is_source, self.count = first is not None, 0
+        self._layout = layout
+        self._batches = batches
+        self._selection = selection
+        self._keys = keys
+        self._is_source = first is not None
+        self.count = 0
         self.rows = self._convert_batch(first or Batch("", [], None, None))
 
     async def fill_window(self) -> bool:
         """Read more rows if there are few. Returns False if none are left."""
-        tables, count, size = [self.rows], self.rows.num_rows, self.rows.nbytes
+        tables = [self.rows]
+        count = self.rows.num_rows
+        size = self.rows.nbytes
         while count < WINDOW_ROWS and size < WINDOW_BYTES and (batch := await anext(self._batches, None)) is not None:
             if (rows := self._convert_batch(batch)).num_rows:
                 tables.append(rows)
-                count, size = count + rows.num_rows, size + rows.nbytes
+                count = count + rows.num_rows
+                size = size + rows.nbytes
         self.rows = pa.concat_tables(tables).combine_chunks() if len(tables) > 1 else self.rows
         return bool(count)
 
@@ -129,7 +139,9 @@ class _Comparison:
     """`unmatched`: the rows of the source and of the copy that have found no equal so far."""
 
     def __init__(self, layout: RowLayout, copy: StoredCopy, limit: int) -> None:
-        self._layout, self._copy, self._limit = layout, copy, limit
+        self._layout = layout
+        self._copy = copy
+        self._limit = limit
         self.result = ComparisonResult()
         self.unmatched = Spill(None), Spill(None)
         self._matched = Spill(None)
@@ -143,7 +155,8 @@ class _Comparison:
 
     def cancel_windows(self, source: pa.Table, stored: pa.Table) -> tuple[pa.Table, pa.Table]:
         """Cancel the equal rows. Returns the rows that may still meet theirs, which are fewer than before."""
-        layout, count = self._layout, min(len(source), len(stored))
+        layout = self._layout
+        count = min(len(source), len(stored))
         heads = source.slice(0, count), stored.slice(0, count)
         if layout.find_differences(*heads, layout.list_key_indexes()) is None:
             self._cancel_pairs(*heads)
@@ -211,7 +224,8 @@ class _Comparison:
                 groups.setdefault(key, ([], []))[side].append(row)
         if not groups:
             return
-        wanted, known = pa.array(groups, pa.binary()), dict[bytes, set[_Values]]()
+        wanted = pa.array(groups, pa.binary())
+        known = dict[bytes, set[_Values]]()
         for table in matched:
             rows = table.filter(pc.is_in(layout.spell_keys(table), wanted))
             values = [row.values for row in self._list_rows(rows, compared)] if self._has_versions else [()] * len(rows)
@@ -221,7 +235,8 @@ class _Comparison:
             self._compare_group(*group, compared, known.get(key, set()))
 
     def _list_rows(self, rows: pa.Table, compared: Sequence[int]) -> list["_Row"]:
-        layout, key = self._layout, self._layout.list_key_indexes()
+        layout = self._layout
+        key = self._layout.list_key_indexes()
         pairs = {index: layout.get_pair(rows, index) for index in compared}
         values = zip(
             *(layout.comparers[column].spell_column(pairs[column]).to_pylist() for column in compared), strict=True
@@ -234,9 +249,12 @@ class _Comparison:
         self, source: list["_Row"], stored: list["_Row"], compared: Sequence[int], seen: set[_Values]
     ) -> None:
         """Report the rows of one key. `seen`: the values of its further rows, which were equal on both sides."""
-        copy, is_keyed = self._copy, self._layout.key_count > 0
+        copy = self._copy
+        is_keyed = self._layout.key_count > 0
         if equal := Counter(row.values for row in source) & Counter(row.values for row in stored):
-            source, stored, seen = _remove_rows(source, equal), _remove_rows(stored, equal), {*seen, *equal}
+            source = _remove_rows(source, equal)
+            stored = _remove_rows(stored, equal)
+            seen = {*seen, *equal}
         if is_keyed and copy.merges_keys and (merged := len(source) - (not seen)) > 0:
             self._layout.substitutes["a row was replaced by another one with the same key"] += merged
             source = source[merged:]
@@ -272,7 +290,9 @@ class _Comparison:
     def _add_difference(
         self, kind: DifferenceKind, given: "_Row | None", kept: "_Row | None", columns: dict[str, Any] | None = None
     ) -> None:
-        result, row, columns = self.result, given or kept, columns or {}
+        result = self.result
+        row = given or kept
+        columns = columns or {}
         assert row is not None
         result.counts[kind] = result.counts.get(kind, 0) + 1
         for name in columns:
@@ -295,7 +315,8 @@ class _Row(NamedTuple):
 
 
 def _remove_rows(rows: Sequence[_Row], counts: Counter[_Values]) -> list[_Row]:
-    left, rest = counts.copy(), []
+    left = counts.copy()
+    rest = []
     for row in rows:
         left[row.values] -= 1
         if left[row.values] < 0:

@@ -65,7 +65,8 @@ class RowLayout:
         return {self._fold(field.name): field for field in fields}
 
     def _build_comparer(self, name: str, given: Field | None, stored: Field | None) -> FieldComparer:
-        copy, given = self._copy, given or Field(name, types.NULL)
+        copy = self._copy
+        given = given or Field(name, types.NULL)
         column = stored.type if stored and copy.null_text is None else types.NULL
         compared = _choose_type(given, column)
         null_texts = () if copy.null_text is None else (copy.null_text,)
@@ -87,7 +88,8 @@ class RowLayout:
 
     def convert_batch(self, batch: Batch, *, is_source: bool) -> pa.Table:
         """Return the records of a batch as a table of this layout."""
-        records, names = batch.records, _list_names(batch)
+        records = batch.records
+        names = _list_names(batch)
         spellings: dict[str, list[str]] = {}
         for name in names:
             spellings.setdefault(self._fold(name), []).append(name)
@@ -152,7 +154,8 @@ class RowLayout:
 
     def select_range(self, rows: pa.Table, selection: RowSelection) -> pa.Table:
         """Return the rows in the range of a selection."""
-        above, up_to = selection.above, selection.up_to
+        above = selection.above
+        up_to = selection.up_to
         if above is None and up_to is None:
             return rows
 

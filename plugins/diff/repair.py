@@ -40,7 +40,8 @@ async def repair_rows(
         Permanent: The copy has a `repair_obstacle`, or the sink refuses a row.
 
     """
-    copy, selection = await sink.describe_copy(context), RowSelection(keys=keys)
+    copy = await sink.describe_copy(context)
+    selection = RowSelection(keys=keys)
     if copy.repair_obstacle or not isinstance(sink, Repairable):
         raise Permanent(f"the sink cannot be repaired: {copy.repair_obstacle}", code="not-repairable")
     stored = [batch async for batch in sink.read_copy(context, selection)]
@@ -85,8 +86,10 @@ async def _select_records(
     """Return the records of the source that have these keys, as one batch."""
     batch: Batch | None = await read_first_batch(batches)
     assert batch is not None
-    layout, records = RowLayout(batch, copy, key, ()), list[Record]()
-    selected, wanted = replace(batch, records=records, rejected=(), dropped=()), layout.spell_selected_keys(keys)
+    layout = RowLayout(batch, copy, key, ())
+    records = list[Record]()
+    selected = replace(batch, records=records, rejected=(), dropped=())
+    wanted = layout.spell_selected_keys(keys)
     while batch is not None:
         is_wanted = pc.is_in(layout.spell_keys(layout.convert_batch(batch, is_source=True)), wanted)
         if isinstance(batch.records, Columns):

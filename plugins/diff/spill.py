@@ -19,7 +19,8 @@ class Spill:
     """Tables of one schema. `level`: which bits of the hash of `spell_keys` choose the partition of a row."""
 
     def __init__(self, spell_keys: Callable[[pa.Table], pa.Array] | None, level: int = 0) -> None:
-        self._spell_keys, self._level = spell_keys, level
+        self._spell_keys = spell_keys
+        self._level = level
         self._held: list[pa.Table] = []
         self._held_bytes = self.rows = 0
         self._file: IO[bytes] | None = None
@@ -39,13 +40,16 @@ class Spill:
         """Move the rows in memory into the file. Without `spell_keys` there is one partition."""
         if not self._held:
             return
-        rows, self._held, self._held_bytes = pa.concat_tables(self._held).combine_chunks(), [], 0
+        rows = pa.concat_tables(self._held).combine_chunks()
+        self._held = []
+        self._held_bytes = 0
         if self._spell_keys is None:
             self._write_block(0, rows)
             return
         hashes = pa.array([*map(hash, self._spell_keys(rows).to_pylist())], pa.int64())
         numbers = pc.bit_wise_and(pc.shift_right(hashes, self._level * PARTITION_BITS), PARTITIONS - 1)
-        order, start = pc.sort_indices(numbers), 0
+        order = pc.sort_indices(numbers)
+        start = 0
         rows = rows.take(order)
         for group in pc.value_counts(numbers.take(order)).to_pylist():
             self._write_block(group["values"], rows.slice(start, group["counts"]))

@@ -64,7 +64,8 @@ class Duckdb(Database):
     column_commit_bytes = 96 << 20  # each commit rewrites the last row group, and DuckDB logs small commits first
 
     def __init__(self, settings: ConnectionSettings) -> None:
-        self.label, self._settings = settings.url.path, settings
+        self.label = settings.url.path
+        self._settings = settings
 
     async def connect(self) -> Self:
         if not self._settings.target and not self._settings.file.is_file():
@@ -110,7 +111,8 @@ class Duckdb(Database):
 
         async def fetch_rows(count: int) -> RowPage:
             nonlocal rest
-            rows, rest = rest.slice(0, count), rest.slice(min(count, len(rest)))
+            rows = rest.slice(0, count)
+            rest = rest.slice(min(count, len(rest)))
             return build_page(rows) if len(rows) else RowPage([])
 
         yield fetch_rows
@@ -195,11 +197,15 @@ class Duckdb(Database):
         return await self._session.run(describe_result)
 
     def _describe_column(self, name: str, native: Any) -> Column:
-        own, quoted = duckdb_types.from_native_type(native), self.quote_name(name)
-        plain, kind, convert = duckdb_types.to_native_type(own), own.kind, None
+        own = duckdb_types.from_native_type(native)
+        quoted = self.quote_name(name)
+        plain = duckdb_types.to_native_type(own)
+        kind = own.kind
+        convert = None
         select = quoted if str(native) == plain or own.kind == "datetime" else f"CAST({quoted} AS {plain})"
         if own.kind == "decimal":
-            select, (kind, convert) = f"CAST({quoted} AS VARCHAR)", describe_decimal(own.precision or 0, own.scale)
+            select = f"CAST({quoted} AS VARCHAR)"
+            (kind, convert) = describe_decimal(own.precision or 0, own.scale)
         elif own.kind == "interval":
             select = _ISO_INTERVAL.format(quoted)
         elif own.kind in (*types.INTEGER_RANGES, *types.FLOAT_KINDS):
@@ -282,7 +288,8 @@ class Duckdb(Database):
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
-        quoted, copy = self.quote_table(schema, name), "_collect_altered"
+        quoted = self.quote_table(schema, name)
+        copy = "_collect_altered"
         if await self._is_copyable(schema, name):
             await self._create_copy(schema, name, copy, change)
             indexes = await self._read_catalogue("indexes", "sql", schema, name)
@@ -295,7 +302,8 @@ class Duckdb(Database):
         if change.key is not None and tuple(change.key) != table.key:
             raise Permanent(f"{self.label}: DuckDB cannot change the primary key of table {name}", code="query")
         for new in change.columns:
-            old, alter = table.columns[new.name], f"ALTER TABLE {quoted} ALTER {self.quote_name(new.name)}"
+            old = table.columns[new.name]
+            alter = f"ALTER TABLE {quoted} ALTER {self.quote_name(new.name)}"
             if new.native and new.native != old.native:
                 await self.execute(f"{alter} TYPE {new.native[1]}{' USING NULL' * change.empty}")
             if new.nullable != old.nullable:
@@ -397,7 +405,8 @@ class Duckdb(Database):
         self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
     ) -> None:
         names = [column.name for column in columns]
-        listed, source = self.quote_columns(names), PLACEHOLDER
+        listed = self.quote_columns(names)
+        source = PLACEHOLDER
         if key := _CONFLICT_KEY.match(on_conflict):  # of several rows with one key, DuckDB would keep the first
             last = f"row_number() OVER (PARTITION BY {key[1]} ORDER BY _collect_row DESC) = 1"
             numbered = f"SELECT *, row_number() OVER () AS _collect_row FROM {source}"

@@ -48,7 +48,8 @@ class SharedFile:
     """Use `open_shared_file`. All methods block. `catalog`: the name that DuckDB gives the database of this file."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.users = path, 0
+        self.path = path
+        self.users = 0
         stem = path.name.lstrip(".").partition(".")[0]
         self.catalog = f"{stem}_db" if stem.lower() in ("", "main", "memory", "system", "temp") else stem
         self._quoted = '"' + self.catalog.replace('"', '""') + '"'
@@ -123,7 +124,8 @@ class SharedFile:
                 raise
             time.sleep(POLL_INTERVAL)
             raise FileLocked(_describe_holder(str(error))) from None
-        self._writable, self._attached_at = writes, time.monotonic()
+        self._writable = writes
+        self._attached_at = time.monotonic()
         threading.Thread(target=self._detach_when_idle, args=[self._attached_at], daemon=True).start()
 
     def _create_file(self) -> None:
@@ -155,7 +157,9 @@ class SharedFile:
         self._writable = None
 
     def _close_instance(self) -> None:
-        db, self._db, self._writable = self._db, None, None
+        db = self._db
+        self._db = None
+        self._writable = None
         if db is not None:
             db.close()
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-ALERT_AFTER, BUSY_TIMEOUT = 5.0, 30.0
+ALERT_AFTER = 5.0
+BUSY_TIMEOUT = 30.0
 """Seconds of waiting for one holder of the file until an alert, and in all until the shard is scheduled again."""
 MAX_JOURNAL_BYTES = 256 << 20
 """The journal keeps further rows in temporary files."""
@@ -50,7 +51,9 @@ class Session:
     """One connection. It has the file during each statement, and from `begin` to `end`."""
 
     def __init__(self, settings: ConnectionSettings) -> None:
-        self._settings, self._label, self._writes = settings, settings.url.path, bool(settings.target)
+        self._settings = settings
+        self._label = settings.url.path
+        self._writes = bool(settings.target)
         self.file = open_shared_file(settings.file)
         self._thread = ThreadPoolExecutor(1)
         self._db: DuckDBPyConnection | None = None
@@ -66,7 +69,10 @@ class Session:
     async def begin(self) -> None:
         def begin_transaction(db: "DuckDBPyConnection") -> None:
             db.execute("BEGIN")
-            self._journal, self._journal_bytes, self._savepoints, self._has_failed = [], 0, [], False
+            self._journal = []
+            self._journal_bytes = 0
+            self._savepoints = []
+            self._has_failed = False
 
         try:
             await self.run(begin_transaction)
@@ -150,7 +156,8 @@ class Session:
             try:
                 return await self._run_in_thread(operation)
             except FileLocked as locked:
-                holder, since = str(locked), since if str(locked) == holder else time.monotonic()
+                since = since if str(locked) == holder else time.monotonic()
+                holder = str(locked)
             text = (
                 f"waiting for {self._label}: {holder} has it open, and DuckDB lets only one program use a file while "
                 "it is written. Close it there; nothing is lost meanwhile"
@@ -196,13 +203,16 @@ class Session:
 
     def _end_turn(self) -> None:
         with self._interrupting:
-            db, self._db = self._db, None
+            db = self._db
+            self._db = None
         if db is not None:
-            reset, self._needs_reset = self._needs_reset, False
+            reset = self._needs_reset
+            self._needs_reset = False
             self.file.release(reset=reset)
 
     def _abandon_transaction(self) -> None:
-        self._journal, self._needs_reset = None, self._db is not None
+        self._journal = None
+        self._needs_reset = self._db is not None
         self._end_turn()
 
     async def close(self) -> None:
@@ -228,7 +238,8 @@ class Session:
             raise self._translate_error(error) from error
 
     def _translate_error(self, error: Exception) -> CollectError:
-        kind, message = type(error).__name__, strip_query_wrapper(str(error)).partition("\n\nLINE ")[0]
+        kind = type(error).__name__
+        message = strip_query_wrapper(str(error)).partition("\n\nLINE ")[0]
         if isinstance(error, OSError) and (named := re.match(r"([\w ]+) Error: ", message)):  # through Arrow's reader
             kind = {"INTERRUPT": "Interrupt", "IO": "IO"}.get(named[1], named[1].title().replace(" ", "")) + "Exception"
         elif isinstance(error, OSError):
@@ -256,7 +267,9 @@ class Session:
 @contextlib.contextmanager
 def bind_parameters(db: "DuckDBPyConnection", statement: str, values: Sequence[Any]) -> Iterator[tuple[Any, list[Any]]]:
     """Yield the parsed statement and its parameters. Raises Permanent if the text has several statements."""
-    parts, plain, tables = statement.split(PLACEHOLDER), list[Any](), list[str]()
+    parts = statement.split(PLACEHOLDER)
+    plain = list[Any]()
+    tables = list[str]()
     for index, value in enumerate(values):
         if isinstance(value, ArrowParameter):
             tables.append(f"_collect_parameter_{index}")

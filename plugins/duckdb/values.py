@@ -54,7 +54,8 @@ def _normalize_column(column: pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
 
 def read_page(reader: pa.RecordBatchReader, max_bytes: int) -> RowPage:
     """Read a result until it exceeds `max_bytes`."""
-    batches, size = list[pa.RecordBatch](), 0
+    batches = list[pa.RecordBatch]()
+    size = 0
     for batch in reader:
         if batches and size > max_bytes:
             return build_page(pa.Table.from_batches(batches), truncated=True)

@@ -28,9 +28,11 @@ def count_packed_values(data: bytes | bytearray) -> int:
     """Count the values in MessagePack. Raises ValueError above `MAX_VALUES`."""
     count = offset = 0
     while offset < len(data) and count <= MAX_VALUES:
-        count, first = count + 1, data[offset]
+        count = count + 1
+        first = data[offset]
         if width := _LENGTHS.get(first):
-            length, is_extension = int.from_bytes(data[offset + 1 : offset + 1 + width]), 0xC7 <= first <= 0xC9
+            length = int.from_bytes(data[offset + 1 : offset + 1 + width])
+            is_extension = 0xC7 <= first <= 0xC9
             offset += 1 + width + is_extension + length
             count += is_extension * length // 16  # JSON or BSON, which a sink may decode
         else:
@@ -48,7 +50,8 @@ def weigh_packed_records(data: bytes) -> int:
 
 def weigh_table(table: "pa.Table") -> int:
     """Estimate the bytes that a table takes in the memory of a sink. Raises ValueError above `MAX_VALUES`."""
-    count, arrays = 0, [chunk for column in table.columns for chunk in column.chunks]
+    count = 0
+    arrays = [chunk for column in table.columns for chunk in column.chunks]
     while arrays:
         array = arrays.pop()
         count = check_value_count(count + max(1, len(array)))

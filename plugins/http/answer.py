@@ -104,7 +104,8 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
 
 
 def _classify_without_rules(response: HttpResponse) -> Action:
-    status, headers = response.status, response.headers
+    status = response.status
+    headers = response.headers
     if status == 202 and response.request.method == "GET":  # it is being prepared
         return "wait"
     if status < 300:

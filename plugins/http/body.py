@@ -152,7 +152,8 @@ def _parse_xml(body: bytes) -> Any:
 def _convert_element(element: ET.Element) -> Any:
     fields: dict[str, Any] = {f"@{_strip_namespace(key)}": value for key, value in element.items()}
     for child in element:
-        name, value = _strip_namespace(child.tag), _convert_element(child)
+        name = _strip_namespace(child.tag)
+        value = _convert_element(child)
         if name not in fields:
             fields[name] = value
         elif isinstance(fields[name], list):

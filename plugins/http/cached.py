@@ -44,7 +44,8 @@ async def fetch_through_cache(
     if not (hits := await context.cache.get("answer", [key])):
         return await send(request)
     stored = msgspec.msgpack.decode(hits[key], type=_CachedResponse)
-    url, headers = URL(stored.url, encoded=True), CIMultiDict(stored.headers)
+    url = URL(stored.url, encoded=True)
+    headers = CIMultiDict(stored.headers)
     is_fresh = 0 <= context.clock() - stored.at < (request.cache or 0)
     if not is_fresh:
         conditions = build_conditional_headers(headers) if request.method == "GET" else {}

@@ -18,12 +18,15 @@ _PLAIN_PATH = re.compile(r"[\w.:-]*")
 
 class HttpClient:
     def __init__(self, context: PluginContext, auth: Auth | None) -> None:
-        self.context, self._auth, self._echoes = context, auth, EchoFilter(context)
+        self.context = context
+        self._auth = auth
+        self._echoes = EchoFilter(context)
         self._session = None if auth is None else get_auth_session(auth, context)
 
     async def send_request(self, build_request: Callable[[Credentials | None], HttpRequest]) -> HttpResponse:
         """Build the request with the current credentials and send it. After a 401, sign in again and retry once."""
-        session, cache = self._session, self.context.cache
+        session = self._session
+        cache = self.context.cache
         credentials = None if session is None else await session.get_credentials(self._send_sign_in, cache)
         response = await self._fetch_masked_response(build_request(credentials), credentials)
         if response.status != 401 or session is None or not session.can_renew:
@@ -69,7 +72,8 @@ class HttpClient:
         return await self._echoes.mask_response(response)
 
     async def _send_throttled_request(self, request: HttpRequest) -> HttpResponse:
-        session, request = require_session(self.context), limit_response_size(request, self.context)
+        session = require_session(self.context)
+        request = limit_response_size(request, self.context)
         async with throttle_request(self.context) as report_status:
             response = await fetch_response(session, request, self.context.secrets)
             report_status(response.status)

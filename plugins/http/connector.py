@@ -54,7 +54,8 @@ class RoutedConnector(aiohttp.TCPConnector):
         self._route_context = None if route.tls is None else create_client_context(route.tls)
 
     def is_routed(self, url: URL) -> bool:
-        host, port = self._route.host, self._route.port
+        host = self._route.host
+        port = self._route.port
         is_port = url.port == port if port else url.is_default_port()
         return bool(host) and is_port and normalize_host(url.raw_host or "", http=True) == host
 
@@ -68,7 +69,8 @@ class RoutedConnector(aiohttp.TCPConnector):
     async def _create_direct_connection(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
         if self._route.tunnel is None or not self.is_routed(req.url):
             return await super()._create_direct_connection(req, *given, **named)
-        host, context = self._route.host, self._get_ssl_context(req)
+        host = self._route.host
+        context = self._get_ssl_context(req)
         sock = await self._route.tunnel.open_socket(host, req.port or 0)
         return await self._wrap_existing_connection(
             self._factory, req=req, timeout=given[1], sock=sock, ssl=context, server_hostname=host if context else None

@@ -78,10 +78,12 @@ class EchoFilter:
 
 def _mask_body(body: bytes, values: frozenset[str]) -> bytes:
     """Mask the values in a body. Other charsets than UTF-16 are read as UTF-8, which keeps all other bytes."""
-    encoding, errors = "utf-8", "surrogateescape"
+    encoding = "utf-8"
+    errors = "surrogateescape"
     if b"\0" in body[:4] and len(body) % 2 == 0:
         big_endian = body.startswith((b"\xfe\xff", b"\0"))
-        encoding, errors = "utf-16-be" if big_endian else "utf-16-le", "surrogatepass"
+        encoding = "utf-16-be" if big_endian else "utf-16-le"
+        errors = "surrogatepass"
     return mask_text(body.decode(encoding, errors), values).encode(encoding, errors)
 
 

@@ -48,7 +48,10 @@ class EndpointReader:
     """
 
     def __init__(self, endpoint: Endpoint, options: HttpOptions, client: HttpClient, home: URL | None) -> None:
-        self._endpoint, self._options, self._client, self._home = endpoint, options, client, home
+        self._endpoint = endpoint
+        self._options = options
+        self._client = client
+        self._home = home
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
         self._paging = Paginator(endpoint)
         self._path = Selector(endpoint.records)
@@ -87,7 +90,8 @@ class EndpointReader:
             raise Permanent(f"{error}; if this means that there are no records, set {rule}", code=error.code) from None
 
     def _build_request(self, state: PageState, values: TemplateValues, credentials: Credentials | None) -> HttpRequest:
-        endpoint, options = self._endpoint, self._options
+        endpoint = self._endpoint
+        options = self._options
         url = URL(render_url(endpoint.url, values))
         bare = HttpRequest(
             method=endpoint.method,

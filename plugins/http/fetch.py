@@ -240,7 +240,8 @@ def resolve_redirect(url: URL, location: str) -> URL:
 
 def _check_secret_bindings(request: HttpRequest, target: URL, secrets: SecretHosts) -> None:
     """Refuse a redirect that carries a bound secret to another host. Many servers keep the query in a redirect."""
-    host, text = normalize_host(target.raw_host or ""), str(target)
+    host = normalize_host(target.raw_host or "")
+    text = str(target)
     foreign = frozenset(
         value for value, hosts in secrets.items() if hosts is not None and not is_allowed_host(host, hosts)
     )

@@ -71,7 +71,8 @@ class NestedEndpoints:
                 if parent_values is None:
                     yield PageStep(ApiPage(), values, {}, following)
                     continue
-                parent_state, inner = {"parent": parent_values, "then": then}, {**values, **parent_values}
+                parent_state = {"parent": parent_values, "then": then}
+                inner = {**values, **parent_values}
                 if not self._levels[depth - 1].repeatable:
                     yield PageStep(ApiPage(), inner, parent_state, {**start, **parent_state})
                 async for page, state in self._follow_pages(depth, start, inner, first):
@@ -115,7 +116,8 @@ class NestedEndpoints:
     ) -> AsyncGenerator[tuple[ApiPage, PageState], None]:
         """Yield the pages of one endpoint for these values. `first`: the page at `start`, if it was prefetched."""
         state: PageState | None = start
-        earlier, count = None, 0
+        earlier = None
+        count = 0
         while state is not None:
             if state == earlier:
                 raise Permanent(
@@ -150,12 +152,14 @@ class NestedEndpoints:
             yield position["parent"], above, omit_keys(position, "parent", "then", "skip", "last")
         if above is None:
             return
-        last, skip = above.get("last"), above.get("skip", 0)
+        last = above.get("last")
+        skip = above.get("skip", 0)
         async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
             async for page, outer, page_state, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
                 first = parents.index(last) + 1 if last in parents else skip
-                last, skip = None, 0
+                last = None
+                skip = 0
                 for index, parent_values in enumerate(parents[first:], first + 1):
                     more = index < len(parents)
                     yield parent_values, {**page_state, "skip": index, "last": parent_values} if more else after, {}

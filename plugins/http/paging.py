@@ -137,7 +137,8 @@ class Paginator:
 
     def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""
-        count, number = len(items), state.get(self.kind, self._first)
+        count = len(items)
+        number = state.get(self.kind, self._first)
         if not count:
             return [], None
         checksum = zlib.crc32(msgspec.json.encode([count, items[:CHECKSUM_RECORDS], items[-CHECKSUM_RECORDS:]]))
@@ -260,7 +261,8 @@ def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | No
         objects.append((f"{parent_path}.", Selector(parent_path).search_document(response.document)))
     for prefix, node in objects:
         for key, value in node.items() if isinstance(node, dict) else ():
-            name, path = key.lower().replace("_", "").replace("-", ""), f"{prefix}{key}"
+            name = key.lower().replace("_", "").replace("-", "")
+            path = f"{prefix}{key}"
             if name in _NEXT_KEYS and isinstance(value, dict):
                 yield f"{path}.href", value.get("href")
             elif name in _NEXT_KEYS or _indicates_more_pages(name, value, count if path.count(".") < 2 else None):

@@ -60,7 +60,8 @@ def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -
     if rows[0] == names or not columns:
         rows = rows[1:]
     min_width = len(names) if text else 0  # in JSON, the last cells of a row are left out if they are empty
-    records, rejected = [], []
+    records = []
+    rejected = []
     for row in rows:
         if min_width <= len(row) <= len(names):
             records.append(dict(zip(names, row + [None] * (len(names) - len(row)), strict=True)))

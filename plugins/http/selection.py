@@ -33,15 +33,19 @@ class TimeFilter:
         self, context: CollectContext, layouts: Mapping[str, str], *, server_filters: bool, layout: str
     ) -> None:
         request = context.request
-        self.field, self.since, self.until = "", None, None
+        self.field = ""
+        self.since = None
+        self.until = None
         self.is_open_ended = request.since is not None
         if request.since is not None:
-            self.field, self.since = request.since.field, request.since.value
+            self.field = request.since.field
+            self.since = request.since.value
         elif request.range is not None:
             self.field = request.range.field
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
         self.layout = layouts.get(self.field, layout)
-        self._context, self._server_filters = context, server_filters
+        self._context = context
+        self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
         self._highest = ordering.MaxValue()
 

@@ -117,7 +117,8 @@ class AuthSession:
     """Signs in when needed. Requests that need a token at the same moment share one sign-in."""
 
     def __init__(self, auth: Auth, clock: Callable[[], float]) -> None:
-        self._auth, self._clock = auth, clock
+        self._auth = auth
+        self._clock = clock
         self._lock = asyncio.Lock()
         self._credentials: Credentials | None = None
         self._refresh_token = auth.refresh_token

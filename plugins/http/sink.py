@@ -115,7 +115,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
 
     async def write(self, batch: Batch) -> None:
         if batch.start != self._start:
-            self._start, self._sent = batch.start, set()
+            self._start = batch.start
+            self._sent = set()
         unsent = [record for record in batch.records if id(record) not in self._sent]
         for first in range(0, len(unsent), self.options.batch_size):
             await self._post_records(unsent[first : first + self.options.batch_size])

@@ -105,7 +105,8 @@ class HttpSource(Source[HttpOptions]):
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
-        now, yesterday = _format_timestamp(self.context.clock()), _format_timestamp(self.context.clock() - 86_400)
+        now = _format_timestamp(self.context.clock())
+        yesterday = _format_timestamp(self.context.clock() - 86_400)
         values = {"now": now, "since": yesterday, "until": now}
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
@@ -147,7 +148,8 @@ class HttpSource(Source[HttpOptions]):
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
         now = _format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
-            inner, position = omit_keys(position, "from", "until"), {}
+            inner = omit_keys(position, "from", "until")
+            position = {}
             values = {"now": now, "since": window.since, "until": window.until}
             async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
                 async for page, page_values, _, after in page_steps:
@@ -169,7 +171,9 @@ class HttpSource(Source[HttpOptions]):
 
     def _list_windows(self, selection: TimeFilter, now: str, position: PageState) -> Iterator[TimeWindow]:
         """Yield the time to collect, in parts that one request may ask for."""
-        since, until, length = unwrap_cursor(selection.since), selection.until, self.options.window
+        since = unwrap_cursor(selection.since)
+        until = selection.until
+        length = self.options.window
         if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
             until = position.get("until", _format_now_as_cursor(since, now, self.context.clock()))
         elif length is None:
@@ -189,7 +193,8 @@ def _format_timestamp(seconds: float) -> str:
 def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
     if since is None:
         raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
-    low, high = to_sort_key(since), to_sort_key(until)
+    low = to_sort_key(since)
+    high = to_sort_key(until)
     if low is not None and high is not None and low >= high:
         return []
     try:

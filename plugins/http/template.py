@@ -100,7 +100,8 @@ def render_url(template: str, values: TemplateValues) -> str:
 
 
 def _render_text(template: str, values: TemplateValues, escape: Callable[[str], str]) -> str | None:
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     for match in _PLACEHOLDER.finditer(template):
         if (value := _format_value(match, values)) is None:
             return None

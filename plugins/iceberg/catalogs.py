@@ -32,7 +32,8 @@ CATALOG_PROPERTY = "collect.catalog"
 """A table has this property if we have created it in a catalog. Its folder alone then does not tell its version."""
 KEPT_METADATA_FILES = 100
 """The default of `write.metadata.previous-versions-max`."""
-REQUEST_SECONDS, MAX_METADATA_BYTES = 60, 256 << 20
+REQUEST_SECONDS = 60
+MAX_METADATA_BYTES = 256 << 20
 _HINT = "metadata/version-hint.text"
 _VERSIONED = re.compile(r"v(\d+)(\.gz)?\.metadata\.json")
 _SQL_TABLES = {
@@ -86,7 +87,8 @@ class FolderCatalog(Catalog):
 
     def __init__(self, files: TableFiles, *, writes: bool) -> None:
         super().__init__(files)
-        self.label, self._writes = files.location, writes
+        self.label = files.location
+        self._writes = writes
 
     def load(self) -> Version | None:
         names = self.files.store.list_files("metadata")
@@ -238,8 +240,10 @@ class RestCatalog(Catalog):
 
     def __init__(self, files: TableFiles, context: PluginContext, options: IcebergCatalog, table: str) -> None:
         super().__init__(files)
-        self._client, self._loop = HttpClient(context, options.auth), asyncio.get_running_loop()
-        self._url, self._warehouse = f"{str(URL(options.url)).rstrip('/')}/v1", options.warehouse
+        self._client = HttpClient(context, options.auth)
+        self._loop = asyncio.get_running_loop()
+        self._url = f"{str(URL(options.url)).rstrip('/')}/v1"
+        self._warehouse = options.warehouse
         *self._namespace, self._name = table.split(".")
         self._namespaces = self._tables = self._table = ""
         self.label = f"the catalog {options.url}" + (f", warehouse {self._warehouse!r}," if self._warehouse else "")

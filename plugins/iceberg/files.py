@@ -20,7 +20,8 @@ class TableFiles(FileIO):
 
     def __init__(self, store: FileStore, location: str) -> None:
         super().__init__()
-        self.store, self.location = store, normalize_location(location)
+        self.store = store
+        self.location = normalize_location(location)
 
     def to_name(self, url: str) -> str:
         """Return the name of a file in the store. Raises Permanent if it is elsewhere."""
@@ -42,7 +43,9 @@ class TableFiles(FileIO):
 class TableFile(InputFile, OutputFile):
     def __init__(self, store: FileStore, name: str, location: str) -> None:
         super().__init__(location)
-        self._store, self._name, self._size = store, name, 0
+        self._store = store
+        self._name = name
+        self._size = 0
 
     def __len__(self) -> int:
         return self._size or self._store.get_size(self._name) or 0

@@ -23,7 +23,8 @@ from plugins.iceberg import schemas
 from plugins.iceberg.files import TableFiles
 from plugins.lakes.table import DataFile, TableCommit
 
-MAX_SMALL_MANIFESTS, SMALL_MANIFEST_BYTES = 20, 1 << 20
+MAX_SMALL_MANIFESTS = 20
+SMALL_MANIFEST_BYTES = 1 << 20
 """A commit merges the small manifests once there are more, because each costs every reader a request."""
 _INTEGER_TYPES = ("int", "long", "date", "timestamp", "timestamptz")
 """The types whose bounds are little-endian integers."""
@@ -70,7 +71,9 @@ class Manifests:
 
     def write_snapshot(self, old: TableMetadata, new: TableMetadata, change: TableCommit) -> snapshots.Snapshot:
         """Write the manifests of a change. `new`: the metadata with its schema and its partitioning."""
-        parent, snapshot_id, sequence = old.current_snapshot(), new.new_snapshot_id(), new.next_sequence_number()
+        parent = old.current_snapshot()
+        snapshot_id = new.new_snapshot_id()
+        sequence = new.next_sequence_number()
         added = [self._build_entry(new, file, snapshot_id) for file in change.added]
         kept, moved = self._remove_entries(parent, {file.name for file in change.removed}, snapshot_id)
         summary = _summarize_change(new, parent, [*added, *moved], is_compaction=change.is_compaction)
@@ -98,7 +101,9 @@ class Manifests:
         self, parent: snapshots.Snapshot | None, removed: set[str], snapshot_id: int
     ) -> tuple[list[ManifestFile], list[ManifestEntry]]:
         """Return the manifests that stay, and the entries of those that must be written again."""
-        manifests, kept, moved = self.read_manifests(parent), [], []
+        manifests = self.read_manifests(parent)
+        kept = []
+        moved = []
         merges = (
             sum(manifest.file.manifest_length < SMALL_MANIFEST_BYTES for manifest in manifests) > MAX_SMALL_MANIFESTS
         )
@@ -125,7 +130,8 @@ class Manifests:
         return kept, moved
 
     def _build_entry(self, metadata: TableMetadata, file: DataFile, snapshot_id: int) -> ManifestEntry:
-        schema, spec = metadata.schema(), metadata.spec()
+        schema = metadata.schema()
+        spec = metadata.spec()
         values = zip(spec.fields, schemas.describe_spec(spec, schema), strict=True)
         bounded: list[Any] = [(field, file.bounds[field.name]) for field in schema.fields if field.name in file.bounds]
         bounded = [(field, bounds) for field, bounds in bounded if str(field.field_type) in _INTEGER_TYPES]
@@ -176,7 +182,8 @@ class Manifests:
 
 def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> list[DataFile]:
     """Describe the data files for the base. A file with an earlier partitioning has no partition."""
-    schema, spec = metadata.schema(), metadata.spec()
+    schema = metadata.schema()
+    spec = metadata.spec()
     fields = list(zip(schemas.describe_spec(spec, schema), spec.fields, strict=True))
     integers = [(field.name, field.field_id) for field in schema.fields if str(field.field_type) in _INTEGER_TYPES]
     files = []
@@ -186,7 +193,9 @@ def describe_files(metadata: TableMetadata, tasks: dict[str, FileScanTask]) -> l
             entry: schemas.decode_partition_value(field, schema, file.partition[index])
             for index, (entry, field) in enumerate(fields if file.spec_id == spec.spec_id else ())
         }
-        low, high, nulls = file.lower_bounds or {}, file.upper_bounds or {}, file.null_value_counts or {}
+        low = file.lower_bounds or {}
+        high = file.upper_bounds or {}
+        nulls = file.null_value_counts or {}
         bounds = {
             column: (_decode_integer(low[field]), _decode_integer(high[field]), nulls[field])
             for column, field in integers
@@ -203,7 +212,8 @@ def _decode_integer(data: bytes) -> int:
 def _summarize_change(
     metadata: TableMetadata, parent: snapshots.Snapshot | None, entries: Sequence[ManifestEntry], *, is_compaction: bool
 ) -> snapshots.Summary:
-    collector, statuses = snapshots.SnapshotSummaryCollector(), {entry.status for entry in entries}
+    collector = snapshots.SnapshotSummaryCollector()
+    statuses = {entry.status for entry in entries}
     for entry in entries:
         if entry.status == ManifestEntryStatus.ADDED:
             collector.add_file(entry.data_file, metadata.schema())

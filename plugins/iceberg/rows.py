@@ -24,7 +24,8 @@ def read_rows(
     files: TableFiles, metadata: TableMetadata, task: FileScanTask, names: Sequence[str] | None
 ) -> Iterator[pa.Table]:
     """Yield the rows of a file, with those of the named columns that have values in it."""
-    path, mapping = task.file.file_path, list(metadata.name_mapping() or ())
+    path = task.file.file_path
+    mapping = list(metadata.name_mapping() or ())
     if task.file.file_format != "PARQUET":
         raise Permanent(f"{path} is not a Parquet file; rewrite the table with Parquet files", code="table")
     positions = (_read_deletes(files, file).get(path) for file in task.delete_files)
@@ -34,7 +35,8 @@ def read_rows(
     with files.store.open_file(files.to_name(path)) as stream, open_part(stream) as file:
         matched = _match_fields(file.schema_arrow, metadata.schema().fields, mapping)
         matched = {name: field for name, field in matched.items() if names is None or field.name in names}
-        constants, start = _list_constants(metadata, task, matched.values()), 0
+        constants = _list_constants(metadata, task, matched.values())
+        start = 0
         for batch in read_batches(file, [*matched] or file.schema_arrow.names[:1]):
             rows = batch.select([])
             for name, field in matched.items():
@@ -64,7 +66,8 @@ def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Seque
     if wanted.is_primitive:
         is_uuid = isinstance(wanted, iceberg.UUIDType) and values.type == pa.binary(16)
         return pa.ExtensionArray.from_storage(pa.uuid(), values) if is_uuid else values
-    mapping, mask = next((sibling.fields for sibling in siblings if name in sibling.names), []), values.is_null()
+    mapping = next((sibling.fields for sibling in siblings if name in sibling.names), [])
+    mask = values.is_null()
     if isinstance(wanted, iceberg.MapType):
         keys = _rename_parts(values.keys, wanted.key_type, mapping, "key")
         items = _rename_parts(values.items, wanted.value_type, mapping, "value")
@@ -83,7 +86,8 @@ def _list_constants(
     metadata: TableMetadata, task: FileScanTask, present: Iterable[iceberg.NestedField]
 ) -> dict[str, pa.Scalar]:
     """Return the values of the columns that a file lacks: that of its partition, or else the initial default."""
-    spec, known = metadata.specs()[task.file.spec_id], {field.field_id for field in present}
+    spec = metadata.specs()[task.file.spec_id]
+    known = {field.field_id for field in present}
     identities = ((n, field) for n, field in enumerate(spec.fields) if str(field.transform) == "identity")
     partition = {field.source_id: task.file.partition[n] for n, field in identities}
     values = ((field, partition.get(field.field_id, field.initial_default)) for field in metadata.schema().fields)

@@ -78,7 +78,8 @@ def to_iceberg_schema(schema: Schema, metadata: TableMetadata | None) -> Iceberg
 def _build_field(field: Field, parent: object, next_id: Callable[[], int]) -> iceberg.NestedField:
     siblings = parent.fields if isinstance(parent, iceberg.StructType) else ()
     old = next((sibling for sibling in siblings if sibling.name == field.name), None)
-    field_id, stored = old.field_id if old else next_id(), _build_type(field.type, old and old.field_type, next_id)
+    field_id = old.field_id if old else next_id()
+    stored = _build_type(field.type, old and old.field_type, next_id)
     return iceberg.NestedField(field_id, field.name, stored, required=not field.nullable, doc=old.doc if old else None)
 
 
@@ -130,7 +131,8 @@ def describe_spec(spec: PartitionSpec, schema: IcebergSchema) -> list[str]:
 def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequence[PartitionSpec]) -> PartitionSpec:
     """Build the partition spec that follows the earlier ones of a table, or return an equal one of them."""
     known = {(field.source_id, str(field.transform)): field.field_id for spec in earlier for field in spec.fields}
-    counter, fields = itertools.count(max(known.values(), default=999) + 1), []
+    counter = itertools.count(max(known.values(), default=999) + 1)
+    fields = []
     for entry in partition:
         name, unit = split_time_unit(entry)
         column = next((field for field in schema.fields if field.name == name), None)
@@ -148,7 +150,8 @@ def build_spec(partition: Sequence[str], schema: IcebergSchema, earlier: Sequenc
 
 def encode_partition_value(field: PartitionField, schema: IcebergSchema, value: Any) -> Any:
     """Turn a value of `DataFile.partition` into the one that a manifest holds."""
-    unit, own = str(field.transform), _from_iceberg_type(schema.find_type(field.source_id))
+    unit = str(field.transform)
+    own = _from_iceberg_type(schema.find_type(field.source_id))
     if value is None:
         return None
     if unit not in TIME_UNITS:
@@ -160,7 +163,8 @@ def encode_partition_value(field: PartitionField, schema: IcebergSchema, value: 
 
 def decode_partition_value(field: PartitionField, schema: IcebergSchema, value: Any) -> Any:
     """Turn a value of a manifest into that of `DataFile.partition`."""
-    unit, source = str(field.transform), schema.find_type(field.source_id)
+    unit = str(field.transform)
+    source = schema.find_type(field.source_id)
     if value is None:
         return None
     is_plain = unit == "identity" and str(source) in ("boolean", "int", "long", "string")

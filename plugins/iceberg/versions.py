@@ -26,7 +26,8 @@ from plugins.iceberg.files import TableFiles, normalize_location
 from plugins.iceberg.manifests import Manifests, describe_files
 from plugins.lakes.table import COLUMNS_PROPERTY, DataFile, Snapshot, TableCommit, list_required_parts
 
-MAX_SNAPSHOTS, MIN_RETENTION_SECONDS = 1000, 3600
+MAX_SNAPSHOTS = 1000
+MIN_RETENTION_SECONDS = 3600
 """Each commit writes the list of all snapshots again. So those beyond this number expire after this time."""
 _SCHEMA_IDS = 1 << 12
 """`Snapshot.version` has the id of the schema in its low bits, because a schema can change without a snapshot."""
@@ -41,9 +42,11 @@ class TableVersions:
     """Create it on the event loop, and call its methods in threads."""
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
-        path, options = context.options.path, context.options.catalog
+        path = context.options.path
+        options = context.options.catalog
         self._location = normalize_location(path if is_url(path) else str(context.roots.resolve(path)))
-        self._files, self._marker = TableFiles(store, self._location), writer and f"collect.marker.{writer}"
+        self._files = TableFiles(store, self._location)
+        self._marker = writer and f"collect.marker.{writer}"
         self._manifests = Manifests(self._files)
         self._name = (options and options.table) or f"default.{self._location.rpartition('/')[2].replace('.', '_')}"
         self._catalog: Catalog = FolderCatalog(self._files, writes=bool(writer))
@@ -53,7 +56,8 @@ class TableVersions:
     def load_snapshot(self, number: int | None) -> Snapshot | None:
         if (version := self._load_version()) is None:
             return None
-        metadata, snapshot = version.metadata, version.metadata.current_snapshot()
+        metadata = version.metadata
+        snapshot = version.metadata.current_snapshot()
         if number is not None:
             wanted, schema_id = divmod(number, _SCHEMA_IDS)
             snapshot = next(
@@ -165,8 +169,10 @@ class TableVersions:
         version = self._load_version()
         if version is None or version.metadata.properties.get("gc.enabled", "").lower() == "false":
             return
-        metadata, now = version.metadata, time.time()
-        by_id, line = {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}, list[snapshots.Snapshot]()
+        metadata = version.metadata
+        now = time.time()
+        by_id = {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
+        line = list[snapshots.Snapshot]()
         while ancestor := by_id.pop((line[-1].parent_snapshot_id if line else metadata.current_snapshot_id) or 0, None):
             line.append(ancestor)
         limits = itertools.chain([seconds] * (MAX_SNAPSHOTS - 1), itertools.repeat(min(seconds, MIN_RETENTION_SECONDS)))

@@ -100,10 +100,12 @@ def repair_rows(table: LakeTable[Any], copy: CopyContext, repair: Repair, writte
 
 def refuse_outdated_rows(table: LakeTable[Any], batch: Batch, rows: pa.Table, key: Sequence[str], field: str) -> None:
     """Raise RecordsRefused for replayed records whose stored row has a higher value in the cursor `field`."""
-    snapshot, names = table.load(), [*dict.fromkeys([*key, field])]
+    snapshot = table.load()
+    names = [*dict.fromkeys([*key, field])]
     if snapshot is None or not {*names} <= {*rows.column_names} & {*snapshot.schema.index_fields()}:
         return
-    schema, outdated = rows.select(names).schema, set[int]()
+    schema = rows.select(names).schema
+    outdated = set[int]()
     keys = encode_keys(rows, key)
     for stored in (part for file in snapshot.files for part in table.read_file(snapshot, file, names)):
         known_rows = conform_table(stored, schema)

@@ -25,7 +25,8 @@ from plugins.lakes.state import PendingCommit, StagedFile
 from plugins.lakes.table import DataFile, LakeTable, Snapshot, TableCommit, format_own_columns, read_parquet
 
 MAX_KEYS = 1_000_000
-SMALL_FILE_BYTES, TARGET_FILE_BYTES = 4 << 20, 32 << 20
+SMALL_FILE_BYTES = 4 << 20
+TARGET_FILE_BYTES = 32 << 20
 """Compaction merges files below the first size up to the second. An update of one row rewrites its whole file."""
 Item = TypeVar("Item")
 
@@ -94,12 +95,14 @@ def read_rows(table: LakeTable[Any], snapshot: Snapshot, file: DataFile, schema:
 
 
 def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
-    group, size = list[Item](), 0
+    group = list[Item]()
+    size = 0
     for item in items:
         group.append(item)
         if (size := size + measure(item)) >= limit:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group
 
@@ -123,7 +126,9 @@ class TableEdit:
     """The files that a table will have. `written`: the names of the files that this edit has created."""
 
     def __init__(self, table: LakeTable[Any], snapshot: Snapshot | None, schema: Schema) -> None:
-        self._table, self._snapshot, self._schema = table, snapshot, schema
+        self._table = table
+        self._snapshot = snapshot
+        self._schema = schema
         self._arrow = table.build_file_schema(snapshot, schema)
         self._stored = {file.name: file for file in (snapshot.files if snapshot else ())}
         self._files = dict(self._stored)
@@ -154,7 +159,8 @@ class TableEdit:
         )
 
     def _replace_files(self, files: Sequence[DataFile], rows: Iterable[pa.Table]) -> DataFile:
-        store, partition = self._table.store, files[0].partition
+        store = self._table.store
+        partition = files[0].partition
         self.written.append(name := write_parquet(store, partition, self._arrow, rows))
         for file in files:
             self._files.pop(file.name, None)
@@ -164,8 +170,10 @@ class TableEdit:
 
     def apply_commit(self, pending: PendingCommit, written: Collection[str]) -> None:
         """Add the staged files. `written`: the columns in which an upsert overwrites values, as in `TableRecord`."""
-        staged, old = pending.staged, self._snapshot.schema.fields if self._snapshot else ()
-        files, self._on_delete = list(staged.files), pending.on_delete
+        staged = pending.staged
+        old = self._snapshot.schema.fields if self._snapshot else ()
+        files = list(staged.files)
+        self._on_delete = pending.on_delete
         marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
         overwritten = {*written, *marks, *map(str.lower, staged.key)}
         kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
@@ -189,7 +197,8 @@ class TableEdit:
 
     def _widen_other_files(self) -> None:
         """Give the files of the other sites the new types. They stay out of `_files`, so nothing else touches them."""
-        own, self._files = self._files, {}
+        own = self._files
+        self._files = {}
         for file in self._snapshot.other_files if self._snapshot else ():
             self._stored[file.name] = file
             try:
@@ -197,7 +206,8 @@ class TableEdit:
             except Permanent as error:  # its text may have a value
                 reason = "a column needs a wider type, but the rows of another site cannot be converted"
                 raise Permanent(f"{reason}; convert the field with the transform `fields`", code=error.code) from None
-        self._widened, self._files = [*self._files.values()], own
+        self._widened = [*self._files.values()]
+        self._files = own
 
     def _describe_staged(self, staged: StagedFile) -> DataFile:
         file, schema = describe_file(self._table.store, staged.name, staged.partition)
@@ -273,7 +283,8 @@ class TableEdit:
                 tables[file.name].select(key) if file.name in added else self._read_columns(file, key) for file in files
             ]
             numbers = [pa.repeat(added.get(file.name, -1), len(part)) for file, part in zip(files, parts, strict=True)]
-            keys, start = encode_keys(pa.concat_tables(parts), key), 0
+            keys = encode_keys(pa.concat_tables(parts), key)
+            start = 0
             later = {kind: last.find_later(keys, pa.concat_arrays(numbers)) for kind, last in changes.items()}
             nothing = pa.repeat(False, len(keys)), pa.nulls(len(keys))
             fates = pa.table([later.get("rows", nothing)[0], *later.get("deletes", nothing)], ["old", "gone", "at"])

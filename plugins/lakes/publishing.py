@@ -63,7 +63,8 @@ def load_writable(table: LakeTable[Any]) -> Snapshot | None:
 
 def _claim_for_sites(table: LakeTable[Any], snapshot: Snapshot | None) -> None:
     """Reserve a new table for the sites of a task. Raises Permanent if it is somebody else's."""
-    store, owner = table.store, table.owner.encode()
+    store = table.store
+    owner = table.owner.encode()
     if snapshot is None and not (store.has_file(SITES_FILE) or store.has_file(OWNER_FILE)):
         store.make_folder(STATE_FOLDER)
         store.create_exclusive(SITES_FILE, owner)
@@ -101,13 +102,17 @@ class TablePublisher:
     """`get_table`: returns the table for a key of `TaskState.tables`."""
 
     def __init__(self, folder: TaskFolder, get_table: Callable[[str], LakeTable[Any]]) -> None:
-        self.folder, self.get_table = folder, get_table
+        self.folder = folder
+        self.get_table = get_table
 
     def add_commits(self, state: TaskState, commits: Mapping[str, PendingCommit], generation: int) -> TaskState:
         """Return the state with further pending commits. Raises Permanent if a table would refuse one."""
-        tables, pending = dict(state.tables), dict(state.pending)
+        tables = dict(state.tables)
+        pending = dict(state.pending)
         for name, wanted in commits.items():
-            table, record, commit = self.get_table(name), tables.get(name), wanted
+            table = self.get_table(name)
+            record = tables.get(name)
+            commit = wanted
             deletes = commit.replaces or TRUNCATION.files[0] in commit.staged.files
             if record is None or deletes or not commit.continues:
                 snapshot = load_writable(table)
@@ -138,7 +143,9 @@ class TablePublisher:
         return state
 
     def _finish_commit(self, name: str, state: TaskState) -> TableRecord:
-        table, commit, record = self.get_table(name), state.pending[name], state.tables[name]
+        table = self.get_table(name)
+        commit = state.pending[name]
+        record = state.tables[name]
         for attempt in range(MAX_COMMIT_ATTEMPTS):
             snapshot = load_writable(table)
             if snapshot and snapshot.marker == commit.marker:
@@ -167,7 +174,8 @@ class TablePublisher:
 
     def _maintain_table(self, table: LakeTable[Any], snapshot: Snapshot, record: TableRecord) -> TableRecord:
         """Compact and expire. The rows are committed, so a failure is only a warning, and the next commit retries."""
-        options, now = table.options, table.context.clock()
+        options = table.options
+        now = table.context.clock()
         try:
             edit = TableEdit(table, snapshot, snapshot.schema)
             if options.compact_files:
@@ -252,7 +260,8 @@ class TablePublisher:
             if before and run_folder == self.folder.locate_run(*before):
                 continue
             # The marks are removed after the shards, so another node cannot make a published shard seem staged.
-            published, shards = self.folder.list_published(run_folder), self.folder.read_shards(run_folder)
+            published = self.folder.list_published(run_folder)
+            shards = self.folder.read_shards(run_folder)
             ranks = [rank_run(shard.generation, shard.run) for shard in shards.values() if shard.run]
             is_older = before and (ranks[0] < rank_run(*before) if ranks else published)
             if not (is_older or (before is None and not published)):

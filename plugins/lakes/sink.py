@@ -78,7 +78,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """The loads that begin or end with the next commit."""
         self._truncated: set[tuple[str, str]] = set()
         """The tables and loads that were truncated before they had a buffer."""
-        self._records, self._is_committing = 0, False
+        self._records = 0
+        self._is_committing = False
 
     @classmethod
     async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Self | None:
@@ -109,14 +110,16 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if name not in self._tables:
             context = (await self._create_sink(name)).context if name and self._create_sink else self.context
             table = await self.table_class.open(context, name_writer(self._task))
-            table.owner, self._tables[name] = name_sites_owner(self._task), table
+            table.owner = name_sites_owner(self._task)
+            self._tables[name] = table
         return self._tables[name]
 
     async def _open_task(self, task: str) -> "TablePublisher":
         from plugins.lakes.publishing import TablePublisher
 
         if task != self._task:
-            self._task, self._tables = task, {}
+            self._task = task
+            self._tables = {}
         loop = asyncio.get_running_loop()
 
         def get_table(name: str) -> LakeTable[Any]:
@@ -143,7 +146,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     # ---- a shard
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        self._shard, self._publisher = context, await self._open_task(context.task)
+        self._publisher = await self._open_task(context.task)
+        self._shard = context
         self._is_mirror = context.changes and context.mode == "upsert"
         if context.changes:
             await self._update_state(context.task, self._claim_log)
@@ -156,7 +160,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     def _claim_log(self, state: TaskState) -> TaskState:
         """Give the checkpoint to this run, which shuts out older ones. It continues their loads."""
-        log, generation, run = state.log, self._shard.generation, self._shard.run
+        log = state.log
+        generation = self._shard.generation
+        run = self._shard.run
         if (log.generation, log.run) == (generation, run):
             return state
         require_current_run((generation, run), (log.generation, log.run) if log.run else None)
@@ -167,7 +173,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.publishing import load_writable
         from plugins.lakes.staging import RowBuffer
 
-        shard, name, load = self._shard, self._name_table(batch.stream), (batch.change or ChangeStep()).load
+        shard = self._shard
+        name = self._name_table(batch.stream)
+        load = (batch.change or ChangeStep()).load
         load = load if self._is_mirror else ""
         if (name, load) not in self._buffers:
             snapshot = await self._run(load_writable, table := await self._open_table(name))
@@ -179,7 +187,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             partition = self._choose_partition(batch, snapshot, is_new=is_new)
             partition = [*dict.fromkeys([SITE, *partition])] if self.context.site else partition
             if (staged := self._stored.tables.get(name)) and staged.columns and self._state.loads.get(name, "") == load:
-                known, partition = stored.index_fields(), staged.partition
+                known = stored.index_fields()
+                partition = staged.partition
                 fields = parse_columns(staged.columns).schema.fields
                 stored = Schema(tuple(replace(known.get(field.name, field), type=field.type) for field in fields))
             key = batch.schema.key if self._is_mirror else shard.key
@@ -200,7 +209,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     def _starts_afresh(self, name: str) -> bool:
         """Tell whether the rows of the table will be dropped, together with the columns of the sink."""
-        shard, record = self._shard, self._state.tables.get(name)
+        shard = self._shard
+        record = self._state.tables.get(name)
         if record is not None and record.is_owned and record.generation < shard.generation:
             return not self._is_mirror
         keeps_rows = (
@@ -213,7 +223,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             (await self._get_buffer(batch)).convert_batch(batch)
 
     async def write(self, batch: Batch) -> None:
-        step, name = batch.change or ChangeStep(), self._name_table(batch.stream)
+        step = batch.change or ChangeStep()
+        name = self._name_table(batch.stream)
         if step.action and self._is_mirror:
             await self._apply_action(name, step)
             return
@@ -256,10 +267,15 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     def _commit_files(self, expected: Position, to: Checkpoint) -> None:
         from plugins.lakes.publishing import TRUNCATION, join_staged
 
-        shard, staged = self._shard, {target: buffer.take_files() for target, buffer in self._buffers.items()}
+        shard = self._shard
+        staged = {target: buffer.take_files() for target, buffer in self._buffers.items()}
         staged |= {target: join_staged([TRUNCATION, staged.get(target, StagedRows())]) for target in self._truncated}
         staged = {(name, step.load): StagedRows() for name, step in self._actions if step.action == "swap"} | staged
-        records, actions, self._records, self._actions, self._truncated = self._records, self._actions, 0, [], set()
+        records = self._records
+        actions = self._actions
+        self._records = 0
+        self._actions = []
+        self._truncated = set()
         attempts: list[ShardState] = []
 
         def advance_shard(old: ShardState) -> ShardState:
@@ -301,11 +317,14 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         """Add the files of loads to the state, and make those of the visible tables pending."""
         from plugins.lakes.publishing import TRUNCATION, join_staged
 
-        loads, loaded, commits = dict(state.loads), dict(state.log.tables), dict[str, PendingCommit]()
+        loads = dict(state.loads)
+        loaded = dict(state.log.tables)
+        commits = dict[str, PendingCommit]()
         on_delete = choose_on_delete(self.options.on_delete, changes=True) if self._is_mirror else "delete"
         for name, step in actions:
             if step.action == "begin":
-                loads[name], loaded[name] = step.load, StagedRows()
+                loads[name] = step.load
+                loaded[name] = StagedRows()
         for (name, load), rows in staged.items():
             if load and loads.get(name) == load:
                 loaded[name] = join_staged([loaded[name], rows])
@@ -317,7 +336,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 commits[name] = PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
         for name, step in actions:
             if step.action == "swap":
-                rows, _ = loaded.pop(name), loads.pop(name)
+                rows = loaded.pop(name)
+                _ = loads.pop(name)
                 replaces = on_delete == "delete" or step.refreshes or not rows.key or name not in state.tables
                 earlier = [commits[name].staged] if name in commits else []
                 rows = rows if replaces else join_staged([*earlier, TRUNCATION, rows])
@@ -352,15 +372,19 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         await self._update_state(task, lambda state: replace(state, identity=identity))
 
     async def read_content(self, task: str) -> SinkContent:
-        state, has_records, is_foreign = await self._read_state(task), False, False
+        state = await self._read_state(task)
+        has_records = False
+        is_foreign = False
         for name in state.tables or [""]:
-            snapshot, record = await self._run((await self._open_table(name)).load), state.tables.get(name)
+            snapshot = await self._run((await self._open_table(name)).load)
+            record = state.tables.get(name)
             rows = snapshot.rows if snapshot else 0
             if record is None:  # a mirror keeps its state in another folder, so only the table's marker tells of it
                 is_own = bool(snapshot and snapshot.marker and not snapshot.is_user_table())
             else:
                 is_own = record.is_owned and (rows <= record.rows or name in state.pending)
-            has_records, is_foreign = has_records or rows > 0, is_foreign or (rows > 0 and not is_own)
+            has_records = has_records or rows > 0
+            is_foreign = is_foreign or (rows > 0 and not is_own)
         return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:
@@ -396,10 +420,12 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        publisher, state = await self._open_task(context.task), await self._read_state(context.task)
+        publisher = await self._open_task(context.task)
+        state = await self._read_state(context.task)
         if (state.log.generation, state.log.run) == (context.generation, context.run):
             return dict.fromkeys(shards, state.log.position)
-        folder, positions = publisher.folder, {}
+        folder = publisher.folder
+        positions = {}
         run_folder = folder.locate_run(context.generation, context.run)
 
         def verify_shard(shard: str) -> None:
@@ -449,7 +475,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         from plugins.lakes.copies import repair_rows
 
-        table, name = await self._open_copy(copy), self._name_table(copy.stream)
+        table = await self._open_copy(copy)
+        name = self._name_table(copy.stream)
         record = (await self._read_state(copy.task)).tables.get(name)
         if (rows := await self._run(repair_rows, table, copy, repair, record.written if record else ())) is not None:
             await self._update_record(copy.task, name, rows=rows)

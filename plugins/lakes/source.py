@@ -15,7 +15,8 @@ from plugins.files.stores.store import FileStore
 from plugins.lakes.table import PLACEHOLDER, LakeSourceOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
 
-SHARD_BYTES, MAX_SHARDS = 64 << 20, 64
+SHARD_BYTES = 64 << 20
+MAX_SHARDS = 64
 OptionsT = TypeVar("OptionsT", bound=LakeSourceOptions)
 
 
@@ -76,7 +77,8 @@ class LakeSource(Source[OptionsT]):
         ]
 
     async def _load_table(self, stream: str, version: int | None = None) -> tuple[LakeTable[Any], Snapshot]:
-        options, name = self.options, self.options.stream or stream
+        options = self.options
+        name = self.options.stream or stream
         if PLACEHOLDER in options.path:
             if not name:
                 raise Permanent("lake tables cannot be read as one stream; remove combine_streams", code="options")
@@ -113,7 +115,9 @@ class LakeSource(Source[OptionsT]):
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         _, snapshot = await self._load_table(request.stream)
-        files, version, self.schema = len(snapshot.files), snapshot.version, snapshot.schema
+        files = len(snapshot.files)
+        version = snapshot.version
+        self.schema = snapshot.schema
         count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
         ends = [[version, files * number // count, 0] for number in range(count + 1)]
         return [ShardPlan(key=f"{number:04d}", start=ends[number], end=ends[number + 1]) for number in range(count)]
@@ -122,14 +126,17 @@ class LakeSource(Source[OptionsT]):
         from collect_node.plugin import arrow
         from plugins.lakes.merging import read_rows
 
-        position, stream = context.resume, self.options.stream or context.request.stream
+        position = context.resume
+        stream = self.options.stream or context.request.stream
         version, first, skipped = position or context.shard.start
         table, snapshot = await self._load_table(stream, version)
-        files, schema = sorted(snapshot.files, key=lambda file: file.name), snapshot.schema
+        files = sorted(snapshot.files, key=lambda file: file.name)
+        schema = snapshot.schema
         if position is None and not snapshot.rows:
             yield Batch(stream, [], None, None, schema=schema)
         for index in range(first, context.shard.end[1]):
-            tables, done = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(schema)), 0
+            tables = read_rows(table, snapshot, files[index], arrow.to_arrow_schema(schema))
+            done = 0
             while True:
                 with self._translate_errors():
                     if (rows := await asyncio.to_thread(next, tables, None)) is None:

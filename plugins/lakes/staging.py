@@ -50,7 +50,9 @@ def _simplify_name(value: object) -> str:
 def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> tuple[DataFile, pa.Schema]:
     """Read the footer of a file that `write_parquet` has written."""
     with store.open_file(name) as stream, open_part(stream) as file:
-        footer, schema, bounds = file.metadata, file.schema_arrow, {}
+        footer = file.metadata
+        schema = file.schema_arrow
+        bounds = {}
         groups = [footer.row_group(number) for number in range(footer.num_row_groups)]
         ordered = {
             field.name for field in schema if pa.types.is_integer(field.type) or pa.types.is_temporal(field.type)
@@ -59,10 +61,8 @@ def describe_file(store: FileStore, name: str, partition: Mapping[str, Any]) -> 
             if column.path == column.name and column.name in ordered:
                 limits = [group.column(index).statistics for group in groups]
                 if filled := [limit for limit in limits if limit.has_min_max]:
-                    low, high = (
-                        min(statistic.min_raw for statistic in filled),
-                        max(statistic.max_raw for statistic in filled),
-                    )
+                    low = min(statistic.min_raw for statistic in filled)
+                    high = max(statistic.max_raw for statistic in filled)
                     bounds[column.name] = low, high, sum(limit.null_count for limit in limits)
         return DataFile(name, footer.num_rows, stream.seek(0, 2), partition, bounds), schema
 
@@ -144,7 +144,10 @@ class RowBuffer:
         *,
         is_mirror: bool,
     ) -> None:
-        self._table, self._snapshot, self._partition, self.key = table, snapshot, partition, stored.key
+        self._table = table
+        self._snapshot = snapshot
+        self._partition = partition
+        self.key = stored.key
         self._drops_changes = is_mirror and choose_on_delete(table.options.on_delete, changes=True) == "delete"
         self._has_deletes = self._drops_changes or (is_mirror and bool(stored.key))
         self._required = [field.name for field in stored.fields if not field.nullable]
@@ -172,7 +175,8 @@ class RowBuffer:
 
     def convert_batch(self, batch: Batch, *, is_delete: bool = False) -> tuple[pa.Table, pa.Array]:
         """Return the rows of a batch, and for each whether it is a delete. Raises RecordsRefused or Permanent."""
-        records, evolution = batch.records, self._evolution
+        records = batch.records
+        evolution = self._evolution
         deletes = pa.repeat(is_delete, len(records))
         if self._has_deletes and not is_delete and records:
             if not isinstance(records, Columns):
@@ -245,19 +249,23 @@ class RowBuffer:
 
     def write_files(self) -> None:
         """Write the last version of each buffered row, and then the keys whose last change is a delete."""
-        buffered, self._tables, self.buffered_bytes = self._tables, [], 0
+        buffered = self._tables
+        self._tables = []
+        self.buffered_bytes = 0
         if not buffered:
             return
         if not (columns := tuple(field for field in self._list_columns() if field.type != types.NULL)):
             raise Permanent("no field has a value or a type; name the columns in the sink's `types`", code="column")
         schema = self._table.build_file_schema(self._snapshot, Schema(columns))
         rows = pa.concat_tables([conform_table(table, schema) for table, _ in buffered])
-        deletes, key = pa.chunked_array([flags for _, flags in buffered]), self.spell_names(self.key)
+        deletes = pa.chunked_array([flags for _, flags in buffered])
+        key = self.spell_names(self.key)
         deleted = rows.slice(0, 0)
         if pc.any(deletes).as_py():
             flagged = rows.append_column("", deletes)
             flagged = _keep_last_rows(flagged, key) if key else flagged
-            deleted, rows = flagged.filter(flagged[""]).drop_columns(""), rows.filter(pc.invert(deletes))
+            deleted = flagged.filter(flagged[""]).drop_columns("")
+            rows = rows.filter(pc.invert(deletes))
         parts = [*split_partitions(_keep_last_rows(rows, key) if key else rows, self._partition)]
         for partition, _ in parts:
             self._count_partition(partition)
@@ -276,14 +284,19 @@ class RowBuffer:
     def take_files(self) -> StagedRows:
         """Write the buffered rows, and return the files since the last call."""
         self.write_files()
-        files, self._files = self._files, []
-        columns, key = format_columns(self._list_columns(), ()), self.spell_names(self.key)
+        files = self._files
+        self._files = []
+        columns = format_columns(self._list_columns(), ())
+        key = self.spell_names(self.key)
         return StagedRows(
             columns=columns, written=sorted(self._written), key=key, partition=self._partition, files=files
         )
 
     def discard_files(self) -> None:
-        files, self._files, self._tables, self.buffered_bytes = self._files, [], [], 0
+        files = self._files
+        self._files = []
+        self._tables = []
+        self.buffered_bytes = 0
         self._table.store.remove_files(file.name for file in files)
 
 

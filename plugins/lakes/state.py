@@ -121,7 +121,9 @@ class StateFile(Generic[State]):
     """One state in a folder of numbered files."""
 
     def __init__(self, store: FileStore, folder: str, kind: type[State]) -> None:
-        self._store, self._folder, self._kind = store, folder, kind
+        self._store = store
+        self._folder = folder
+        self._kind = kind
 
     def read(self) -> State:
         return self._read_version()[1]
@@ -173,7 +175,8 @@ class TaskFolder:
     """The states of one task. `state`: that of the task itself."""
 
     def __init__(self, store: FileStore, task: str) -> None:
-        self.store, self._folder = store, f"{STATE_FOLDER}/{name_writer(task)}"
+        self.store = store
+        self._folder = f"{STATE_FOLDER}/{name_writer(task)}"
         self.state = StateFile(store, f"{self._folder}/task", TaskState)
 
     def locate_run(self, generation: int, run: str) -> str:

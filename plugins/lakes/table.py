@@ -238,7 +238,9 @@ class LakeTable(ABC, Generic[OptionsT]):
     owner = ""
 
     def __init__(self, context: PluginContext, store: FileStore, writer: str) -> None:
-        self.context, self.store, self.writer = context, store, writer
+        self.context = context
+        self.store = store
+        self.writer = writer
         self.options: OptionsT = context.options
 
     @classmethod

@@ -42,9 +42,12 @@ from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_m
 from plugins.mongodb.values import RAW_OPTIONS, decode_native_document, find_non_json_fields, from_position, to_position
 from plugins.option_kinds import LOGIN
 
-EVENTS_PER_READ, BYTES_PER_READ, SECONDS_PER_READ = 2000, 4 << 20, 0.05
+EVENTS_PER_READ = 2000
+BYTES_PER_READ = 4 << 20
+SECONDS_PER_READ = 0.05
 """`read_events` stops asking for more events at any of these."""
-AWAIT_MS, PAUSE_SECONDS = 10, 0.1
+AWAIT_MS = 10
+PAUSE_SECONDS = 0.1
 """How long the server waits for an event, and the time between two such requests while the stream is idle."""
 _INTERNAL_NAME = re.compile(r"system\.|tmp\.agg_out\.|tmp\w{5}\.(renameCollection|convertToCapped)")
 
@@ -158,9 +161,11 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                 )
                 position.warnings = await server.list_warnings(database, entries, context.changes)
             await server.require_same_history(database, self._server, position, self.context.refresh_command)
-            position.origin, self._log = position.origin | self._server.identity, position.log
+            position.origin = position.origin | self._server.identity
+            self._log = position.log
             self._id_types = position.origin.setdefault("id_types", {})
-            self._decoder, self._changes = EventDecoder(database, context, self.context), context.changes
+            self._decoder = EventDecoder(database, context, self.context)
+            self._changes = context.changes
             await self._open_stream(self._log["token"])
         return position
 
@@ -190,7 +195,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
 
     async def _fetch_events(self) -> bool:
         """Add to the pending events. Return whether the stream has no more."""
-        pending, began = self._pending, time.monotonic()
+        pending = self._pending
+        began = time.monotonic()
         size = sum(event.size for event in pending)
         while len(pending) < 2 or (len(pending) < EVENTS_PER_READ and size < BYTES_PER_READ):
             # The driver also returns None when it has resumed, so ask twice within a transaction.
@@ -234,7 +240,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         token = self._stream.resume_token if is_idle and not pending else None
         if token and (reached := _read_token_time(token["_data"])) > log["time"]:
             log = {**log, "token": encode_token(token), "time": reached}
-        is_new, self._log = log is not self._log or self._is_open, log
+        is_new = log is not self._log or self._is_open
+        self._log = log
         self._is_open = self._changes.whole_transactions and (
             bool(taken and not end) or not self._decoder.pass_horizon(log["time"])
         )
@@ -290,7 +297,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """The version of a collection is its UUID."""
         with translate_mongo_errors(self.options):
             entries = await self._list_entries(selects)
-        tables, self._followed = {}, {*entries, *known}
+        tables = {}
+        self._followed = {*entries, *known}
         for name, entry in entries.items():
             version = bytes(entry.get("info", {}).get("uuid", b"")).hex() or None
             is_replaced = version and known.get(name) not in (None, version)
@@ -315,7 +323,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         return [[low, high, False] for low, high in itertools.pairwise([None, *cuts, None])]
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
-        (low, high, is_continued), data = part, b""
+        (low, high, is_continued) = part
+        data = b""
         count = min(context.batch_records, self._page_sizes.get(table, FIRST_BATCH_SIZE))
         bounds = {
             name: {"_id": from_position(bound)} for name, bound in (("min", low), ("max", high)) if bound is not None
@@ -332,13 +341,15 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
                     **bounds,
                 )
                 async with cursor:
-                    data, has_more = await anext(cursor, b""), cursor.alive
+                    data = await anext(cursor, b"")
+                    has_more = cursor.alive
         id_types = self._id_types.get(table, ())
         if not (documents := split_page(data)):
             is_unused = context.changes.whole_transactions and not id_types
             return TablePage([], Schema((Field("_id", TEXT, inferred=True),) * is_unused, KEY))
         self._page_sizes[table] = max(1, context.batch_bytes * len(documents) // len(data))
-        last, (records, rejected) = decode_native_document(documents[-1]), decode_records(data, context, self.context)
+        last = decode_native_document(documents[-1])
+        (records, rejected) = decode_records(data, context, self.context)
         rest = [to_position(last["_id"]), high, True] if has_more or len(documents) == count else None
         fields = () if context.accepts_columns else find_non_json_fields(last).fields
         if len(id_types) > 1 and context.accepts_columns:  # only a text column can hold them all

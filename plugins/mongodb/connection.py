@@ -38,7 +38,10 @@ CONNECT_TIMEOUT_MS = 10_000
 _REFUSAL = re.compile(r"\[refused: (.*?)\] \(configured timeouts")
 """Finds, in the driver's description of the servers, why a connection to one of them was not allowed."""
 
-AUTHENTICATION_FAILED, UNAUTHORIZED, TOKEN_NOT_FOUND, HISTORY_LOST = 18, 13, 280, 286
+AUTHENTICATION_FAILED = 18
+UNAUTHORIZED = 13
+TOKEN_NOT_FOUND = 280
+HISTORY_LOST = 286
 PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
 """Codes of errors that a retry cannot fix: an invalid query, a rule of the collection, an oversized document."""
 
@@ -133,10 +136,8 @@ class MongoConnection:
 
     async def require_collection(self, name: str = "") -> Collection:
         """Return the collection. Raises Permanent if the database has none of this name."""
-        wanted, known = (
-            name or self._options.collection,
-            [collection.name for collection in await self.list_collections()],
-        )
+        wanted = name or self._options.collection
+        known = [collection.name for collection in await self.list_collections()]
         if wanted not in known:
             near = find_nearest_name(wanted, known)
             available = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
@@ -145,7 +146,8 @@ class MongoConnection:
         return await self.get_collection(wanted)
 
     async def close(self) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             await client.close()
 

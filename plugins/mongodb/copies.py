@@ -55,7 +55,8 @@ class CollectionCopy:
         self, selection: RowSelection, session: "AsyncClientSession | None" = None
     ) -> AsyncGenerator[Batch, None]:
         is_ordered = selection.keys is None and await self.has_key_index()
-        order, seen = [(field, 1) for field in self.key] if is_ordered else None, set[str]()
+        order = [(field, 1) for field in self.key] if is_ordered else None
+        seen = set[str]()
         for query in self._build_queries(selection):
             async with self.target.find_raw_batches(
                 {"$and": [query, self.live]}, sort=order, batch_size=DOCUMENTS_PER_BATCH, session=session

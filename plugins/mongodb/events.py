@@ -30,9 +30,11 @@ from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS, decode_documents
 KEY = ("_id",)
 CHANGE_KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
 """MongoDB's name of a change -> the name in a record."""
-MAX_EVENTS, MAX_LOOKUP_BYTES = 2000, 32 << 20
+MAX_EVENTS = 2000
+MAX_LOOKUP_BYTES = 32 << 20
 """The events that are decoded at once, and the size of the documents that are read for them."""
-RECENT_SECONDS, MAX_HOLD_SECONDS = 60, 10
+RECENT_SECONDS = 60
+MAX_HOLD_SECONDS = 10
 """If events this recent have had no snapshots for this long, the log may never pass the horizon."""
 NO_SNAPSHOT_CODES = {72, 239, 246}
 """InvalidOptions, before version 5.0; SnapshotTooOld; SnapshotUnavailable."""
@@ -53,7 +55,8 @@ class LogEvent(NamedTuple):
 
 
 def parse_event(raw: Any) -> LogEvent:
-    cluster_time, name = raw["clusterTime"], raw.get("ns", {}).get("coll", "")
+    cluster_time = raw["clusterTime"]
+    name = raw.get("ns", {}).get("coll", "")
     seconds = (
         (raw["wallTime"] - _EPOCH).total_seconds() if "wallTime" in raw else cluster_time.time
     )  # since version 6.0
@@ -114,8 +117,12 @@ class EventDecoder:
     """`max_events`: how many events the next call should get. `read_bytes`: what the last one has read."""
 
     def __init__(self, database: Database, context: CollectContext, plugin: PluginContext) -> None:
-        self._database, self._context, self._plugin = database.with_options(codec_options=RAW_OPTIONS), context, plugin
-        self.max_events, self.read_bytes, self._horizon = MAX_EVENTS, 0, 0
+        self._database = database.with_options(codec_options=RAW_OPTIONS)
+        self._context = context
+        self._plugin = plugin
+        self.max_events = MAX_EVENTS
+        self.read_bytes = 0
+        self._horizon = 0
         self._held_since: float | None = None
         self._warned: set[str] = set()
 
@@ -127,7 +134,9 @@ class EventDecoder:
 
     async def decode_events(self, events: Sequence[LogEvent], followed: Collection[str]) -> list[Change | None] | None:
         """Return the change of each event, if it has one. None: call it again with fewer events."""
-        self.read_bytes, mirrors, ddl_count = 0, self._context.changes.mirrors, 0
+        self.read_bytes = 0
+        mirrors = self._context.changes.mirrors
+        ddl_count = 0
         documents: dict[int, Any] = {}
         groups: dict[tuple[str, int], dict[Any, int]] = {}
         for index, event in enumerate(events):
@@ -160,10 +169,8 @@ class EventDecoder:
         records, rejected = decode_records(data, self._context, self._plugin)
         for record in records:
             changed_at = _EPOCH + dt.timedelta(seconds=event.seconds)
-            record[CHANGE], record[CHANGED_AT] = (
-                CHANGE_KINDS[event.operation],
-                f"{changed_at.isoformat('T', 'milliseconds')}Z",
-            )
+            record[CHANGE] = CHANGE_KINDS[event.operation]
+            record[CHANGED_AT] = f"{changed_at.isoformat('T', 'milliseconds')}Z"
         return Change(event.collection, _SCHEMA, (records or rejected)[0])
 
     async def _read_updated(self, updates: dict[int, LogEvent]) -> dict[int, Any]:
@@ -190,14 +197,16 @@ class EventDecoder:
 
     async def _find_documents(self, last: LogEvent, ids: dict[int, Any], concern: dict[str, Any]) -> dict[int, Any]:
         query = {"find": last.collection, "filter": {"_id": {"$in": [*ids.values()]}}, "batchSize": len(ids) + 1}
-        versions, size = {}, 0
+        versions = {}
+        size = 0
         async with await self._database.cursor_command(
             {**query, "readConcern": concern},
             codec_options=RAW_OPTIONS,
             read_preference=self._database.read_preference,
         ) as cursor:
             async for document in cursor:
-                versions[_encode_id(document["_id"])], size = document, size + len(document.raw)
+                versions[_encode_id(document["_id"])] = document
+                size = size + len(document.raw)
                 if size > MAX_LOOKUP_BYTES:
                     raise _TooLarge
         documents = {index: versions.get(_encode_id(value)) for index, value in ids.items()}
@@ -206,12 +215,14 @@ class EventDecoder:
 
     async def _note_late_read(self, event: LogEvent) -> None:
         """Move the horizon, or else tell the user that values may be ahead of their change."""
-        changes, name = self._context.changes, event.collection
+        changes = self._context.changes
+        name = event.collection
         if name in self._warned or (changes.mirrors and not changes.whole_transactions):
             return
         effect = "a record of an update may have later values in the fields that this update did not set"
         if changes.mirrors:
-            end, effect = await server.read_cluster_time(self._database), "the mirror may show parts of transactions"
+            end = await server.read_cluster_time(self._database)
+            effect = "the mirror may show parts of transactions"
             if (end - event.time) >> 32 < RECENT_SECONDS and self._held_since is None:
                 self._held_since = time.monotonic()
             if self._held_since is None or time.monotonic() - self._held_since < MAX_HOLD_SECONDS:

@@ -48,7 +48,8 @@ class WindowFilter:
     """Removes the documents from a batch that lie outside a window."""
 
     def __init__(self, window: CursorWindow, since: Since) -> None:
-        self._window, self._since = window, since
+        self._window = window
+        self._since = since
         self._is_future = ordering.build_cursor_filter(window.max_time, inclusive=True)
         self._is_above = ordering.build_cursor_filter(window.bound, inclusive=window.below)
         self._has_key = None if window.group is None else window.group.build_key_filter()
@@ -57,7 +58,9 @@ class WindowFilter:
         if self._window.group is not None:
             self._keep_group_documents(batch, self._window.group)
             return
-        kept, future, values = list[Record](), list[Record](), list[Any]()
+        kept = list[Record]()
+        future = list[Record]()
+        values = list[Any]()
         for record in batch.records:
             value = ordering.get_field(record, self._since.field)
             if self._is_future(value):

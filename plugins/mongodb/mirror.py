@@ -43,9 +43,12 @@ from plugins.mongodb.verify import has_other_writer, refuse_case_twin
 
 STREAM_PLACEHOLDER = "{stream}"
 KEY_INDEX = "collect_key"
-TRANSACTION_WRITES, TRANSACTION_BYTES = 10_000, 8 << 20
+TRANSACTION_WRITES = 10_000
+TRANSACTION_BYTES = 8 << 20
 """A transaction must fit into the server's cache, and end within a minute."""
-NAMESPACE_NOT_FOUND, NAMESPACE_EXISTS, INDEX_CONFLICT = 26, 48, 85
+NAMESPACE_NOT_FOUND = 26
+NAMESPACE_EXISTS = 48
+INDEX_CONFLICT = 85
 
 
 class _Write(NamedTuple):
@@ -68,7 +71,8 @@ class ChangeCollections:
     has_transactions: bool
 
     def __post_init__(self) -> None:
-        self._database, self._tasks = self.pattern.database, self.pattern.database[TASKS]
+        self._tasks = self.pattern.database[TASKS]
+        self._database = self.pattern.database
         self._fence = {**self._match_state(self.pattern.name), "writer": ObjectId()}
         self._writes: dict[Any, list[_Write]] = {}
         """A collection and a key -> the writes that lead to its last version. Other writes have a key of their own."""
@@ -77,7 +81,8 @@ class ChangeCollections:
         self._indexed: set[tuple[str, tuple[str, ...]]] = set()
         self._expected: dict[str, str] = {}
         """The collections that the next commit needs -> the visible one for which each stands."""
-        self._site, self._claimed = self.plugin.site, set[str]()
+        self._site = self.plugin.site
+        self._claimed = set[str]()
         self._visible: dict[str, UpsertTarget] = {}
         self.count = 0
 
@@ -97,7 +102,8 @@ class ChangeCollections:
 
     async def open(self) -> None:
         """Shut out earlier writers, and finish their swaps. Raises Permanent if a newer run has opened the sink."""
-        name, opened = self.pattern.name, (self.context.generation, self.context.run)
+        name = self.pattern.name
+        opened = (self.context.generation, self.context.run)
         if STREAM_PLACEHOLDER not in name:
             await self._claim_for_sites(name)
         await require_newest_run(self.pattern, self.context)
@@ -158,7 +164,8 @@ class ChangeCollections:
     def _add_record(self, target: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
         from pymongo import DeleteOne, InsertOne, UpdateOne
 
-        document, deletes = RawBSONDocument(data, RAW_OPTIONS), self.on_delete == "delete"
+        document = RawBSONDocument(data, RAW_OPTIONS)
+        deletes = self.on_delete == "delete"
         if not key and not (is_delete and deletes):
             self._writes[object()] = [_Write(target, InsertOne(document), len(data), is_repeatable=False)]
             return
@@ -185,21 +192,28 @@ class ChangeCollections:
     async def commit(self, advance: Callable[[Any], Awaitable[None]]) -> None:
         """Store the batches. `advance(session)` moves the position. Raises PositionMoved."""
         writes = [write for writes in self._writes.values() for write in writes]
-        loads, self._writes, self._swaps = self._swaps, {}, {}
+        loads = self._swaps
+        self._writes = {}
+        self._swaps = {}
         await self._require_collections()
         swaps = [await self._prepare_swap(name, step) for name, step in loads.items()]
-        part, last, size = list[_Write](), list[_Write](), 0
+        part = list[_Write]()
+        last = list[_Write]()
+        size = 0
         for write in writes:
             if write.operation is None:
                 await self._store_writes(part)
                 await self._truncate_collection(write.collection)
-                part, last, size = [], [kept for kept in last if kept.collection != write.collection], 0
+                part = []
+                last = [kept for kept in last if kept.collection != write.collection]
+                size = 0
             elif not write.is_repeatable:
                 last.append(write)
             else:
                 if part and (len(part) >= TRANSACTION_WRITES or size + write.size > TRANSACTION_BYTES):
                     await self._store_writes(part)
-                    part, size = [], 0
+                    part = []
+                    size = 0
                 part.append(write)
                 size += write.size
         await self._store_writes([*part, *last], advance, swaps)
@@ -256,7 +270,8 @@ class ChangeCollections:
 
     async def _require_collections(self) -> None:
         """Raise Permanent if a collection is gone. The changes alone would make an incomplete one."""
-        expected, self._expected = self._expected, {}
+        expected = self._expected
+        self._expected = {}
         existing = await self._database.list_collection_names(filter={"name": {"$in": [*expected]}}) if expected else []
         for name in (name for target, name in expected.items() if self._site and target == name and name in existing):
             if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
@@ -276,7 +291,8 @@ class ChangeCollections:
 
     async def _is_shared(self, name: str) -> bool:
         """Check whether a collection has documents that this task has not written as a mirror."""
-        visible, task = self._database[name], self.context.task
+        visible = self._database[name]
+        task = self.context.task
         if self._site or not await visible.find_one({}, {"_id": 1}):
             return False
         if await has_other_writer(visible, task):
@@ -292,7 +308,8 @@ class ChangeCollections:
 
     async def _prepare_swap(self, name: str, step: ChangeStep) -> dict[str, Any]:
         """Give the hidden collection what must stay of the visible one. Return the swap for `_finish_swaps`."""
-        visible, hidden = self._database[name], self._database[self._name_hidden(name, step.load)]
+        visible = self._database[name]
+        hidden = self._database[self._name_hidden(name, step.load)]
         indexes = {index["name"]: index async for index in await hidden.list_indexes()}
         key = [*indexes[KEY_INDEX]["key"]] if KEY_INDEX in indexes else ["_id"]
         own_id = [] if key == ["_id"] else [{"$unset": "_id"}]
@@ -326,7 +343,8 @@ class ChangeCollections:
     async def _finish_swaps(self, swaps: Sequence[dict[str, Any]]) -> None:
         """Repeating this changes nothing, because the hidden collections are gone."""
         for swap in swaps:
-            name, hidden = swap["name"], self._database[swap["hidden"]]
+            name = swap["name"]
+            hidden = self._database[swap["hidden"]]
             await self._update_state(name, mirrored=True, shared=swap["shared"])
             if self._site:
                 await self._replace_site(name, hidden, swaps)

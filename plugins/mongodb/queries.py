@@ -35,7 +35,8 @@ def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
     A value may differ in type from its bounds: a timestamp may be a date or text. So the result may contain more, and
     the caller has to check each document.
     """
-    key, end = ordering.to_sort_key(low), ordering.to_sort_key(high)
+    key = ordering.to_sort_key(low)
+    end = ordering.to_sort_key(high)
     if key is None or (key[0] == ordering.STRING and ordering.is_null_marker(key[1])):
         return {}
     limits = {"$gte": _to_bson_bound(*key, -math.inf), "$lte": None if end is None else _to_bson_bound(*end, math.inf)}

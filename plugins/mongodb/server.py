@@ -11,7 +11,8 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangeContext, ChangePosition
 from plugins.mongodb.connection import UNAUTHORIZED, Database
 
-WIRE_VERSION_5, WIRE_VERSION_6 = 13, 17
+WIRE_VERSION_5 = 13
+WIRE_VERSION_6 = 17
 """Version 5.0 reads at a cluster time, and logs the deletes of capped collections. Version 6.0 has post-images."""
 
 
@@ -37,7 +38,8 @@ def _skip_if_refused() -> Iterator[None]:
 
 async def describe_server(database: Database) -> ServerInfo:
     """Raise Permanent if the server has no change streams."""
-    hello, identity = await database.command("hello"), {}
+    hello = await database.command("hello")
+    identity = {}
     if "setName" in hello:
         identity["replica_set"] = hello["setName"]
         with _skip_if_refused():
@@ -64,7 +66,8 @@ async def require_same_history(database: Database, info: ServerInfo, position: C
     if any(position.origin.get(name, value) != value for name, value in info.identity.items()):
         raise Permanent(f"this is another replica set than the task has followed, {remedy}", code="source-changed")
     if position.log["event"] and info.identity:
-        oplog, timestamp = database.client.local["oplog.rs"], Timestamp(*divmod(position.log["event"], 1 << 32))
+        oplog = database.client.local["oplog.rs"]
+        timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
         with _skip_if_refused():
             if not await oplog.find_one({"ts": timestamp}, {"ts": 1}):
                 first = await oplog.find_one({}, {"ts": 1})
@@ -112,7 +115,8 @@ async def list_warnings(
     database: Database, entries: Mapping[str, Mapping[str, Any]], changes: ChangeContext
 ) -> list[str]:
     """Name what cannot be guaranteed for the followed collections."""
-    info, warnings = await describe_server(database), []
+    info = await describe_server(database)
+    warnings = []
     options = {name: entry.get("options", {}) for name, entry in entries.items()}
     if not info.identity and changes.whole_transactions:
         warnings.append("this is a sharded cluster, so the mirror may briefly show a part of a transaction")

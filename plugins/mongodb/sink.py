@@ -136,7 +136,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        self._context, site = context, self.context.site
+        site = self.context.site
+        self._context = context
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
@@ -222,7 +223,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         await self._refuse_invalid(batch, self._encode_batch(batch))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        steps, self._max_cursor = self._buffer.take_batches(), to.max_cursor
+        steps = self._buffer.take_batches()
+        self._max_cursor = to.max_cursor
         with translate_mongo_errors(self.options):
             if (changes := self._changes) is not None:
                 await changes.commit(
@@ -394,7 +396,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         """Return the shard's position. Its checkpoint is created if it is missing."""
         from pymongo import ReturnDocument
 
-        context, null = self._context, encode_position(None)
+        context = self._context
+        null = encode_position(None)
         shard_fields = {**match_run(self._target, context.task, context.run), "shard": context.shard}
         self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
         initial = {

@@ -38,7 +38,8 @@ def qualify_id(document: dict[str, Any], site: str, key: Sequence[str]) -> dict[
 
 async def claim_collection(target: Collection, task: str) -> None:
     """Reserve a collection for the sites of a task. Raises Permanent if anybody else uses it."""
-    tasks, owner = target.database[TASKS], name_sites_owner(task)
+    tasks = target.database[TASKS]
+    owner = name_sites_owner(task)
     claim = {"_id": f"{owner} {target.name}"}
     if await tasks.find_one(claim):
         return

@@ -62,7 +62,8 @@ FIRST_BATCH_SIZE = 100
 ID_ORDER = [("_id", 1)]
 FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
-SAMPLE_DOCUMENTS, SAMPLE_BYTES = 1000, 4 << 20
+SAMPLE_DOCUMENTS = 1000
+SAMPLE_BYTES = 4 << 20
 """The types of a collection are inferred from a random sample of at most this size."""
 
 
@@ -209,11 +210,13 @@ class MongoSource(Source[MongoSourceOptions]):
         self, collection: Collection, context: CollectContext, snapshot: ShardSnapshot | None
     ) -> AsyncGenerator[Batch, None]:
         """Yield the batches. If the shard selects documents, a batch may have no records and only move the position."""
-        window, since = _parse_window(context.shard), context.request.since
+        window = _parse_window(context.shard)
+        since = context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
         grouped = window is not None and window.group is not None
         selection = None if grouped else build_record_filter(context, reports=context.shard.key == FIRST_SHARD)
-        position, stream = context.resume, context.request.stream or self.options.stream
+        position = context.resume
+        stream = context.request.stream or self.options.stream
         schema = mark_native_fields(context.request.schema) if context.accepts_columns else context.request.schema
         # Documents are selected by their JSON forms, whichever form the sinks get.
         selects = within is not None or (selection is not None and selection.keep is not None)
@@ -245,7 +248,8 @@ class MongoSource(Source[MongoSourceOptions]):
 
     def _build_filter(self, context: CollectContext, low: Any) -> MongoFilter:
         """Build the filter for the rest of the shard after this `_id`."""
-        request, shard = context.request, context.shard
+        request = context.request
+        shard = context.shard
         end = shard.end[0] if shard.end else None
         parts = [match_id_range(low, None if end is None else from_position(end)), self._user_filter]
         if request.range is not None and shard.covers is not None:
@@ -281,20 +285,26 @@ async def read_pages(
 
     Where a page ends depends only on the documents, so a second reading from the same position gives the same pages.
     """
-    max_records, size = context.batch_records, context.batch_bytes
-    count, wanted, rest = 0, min(max_records, FIRST_BATCH_SIZE), b""
+    max_records = context.batch_records
+    size = context.batch_bytes
+    count = 0
+    wanted = min(max_records, FIRST_BATCH_SIZE)
+    rest = b""
     while count != wanted:
-        count, rest = wanted, b""
+        count = wanted
+        rest = b""
         cursor: Any = collection.find_raw_batches(
             build_filter(low), sort=ID_ORDER, batch_size=count, allow_disk_use=True, session=session
         )
         async with cursor:
             async for data in cursor:
-                rest, offset = rest + data, 0
+                rest = rest + data
+                offset = 0
                 while (page := _find_page_bounds(rest, offset, max_records, size)).full:
                     last = decode_native_document(rest[page.last : page.end])
                     yield rest[offset : page.end], last
-                    low, offset = last["_id"], page.end
+                    low = last["_id"]
+                    offset = page.end
                 rest = rest[offset:]
                 fitting = max(1, min(max_records, size * count // len(data)))
                 if cursor.alive and not count // 2 <= fitting <= count * 2:
@@ -314,16 +324,21 @@ class _PageBounds(NamedTuple):
 
 def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _PageBounds:
     """Find the end of the page that begins at `start`. It is full with `max_records` documents or `size` bytes."""
-    count, last, offset = 0, start, start
+    count = 0
+    last = start
+    offset = start
     end = min(len(data), start + size)
     while offset < end and count < max_records:
-        last, offset, count = offset, offset + read_document_size(data, offset)[0], count + 1
+        last = offset
+        offset = offset + read_document_size(data, offset)[0]
+        count = count + 1
     return _PageBounds(last, offset, full=count == max_records or offset - start >= size)
 
 
 def split_page(data: bytes) -> list[bytes]:
     """Return each of the concatenated documents."""
-    documents, offset = [], 0
+    documents = []
+    offset = 0
     while offset < len(data):
         documents.append(data[offset : (offset := offset + read_document_size(data, offset)[0])])
     return documents
@@ -367,7 +382,8 @@ def _decode_typed_documents(page: bytes, decoded: Sequence[Record], kept: Sequen
 
 async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Schema:
     """Infer the schema from random documents. With a filter these are the first ones, which needs no full scan."""
-    sample, cursor = b"", cast("Any", collection.find_raw_batches(user_filter, limit=SAMPLE_DOCUMENTS))
+    sample = b""
+    cursor = cast("Any", collection.find_raw_batches(user_filter, limit=SAMPLE_DOCUMENTS))
     if not user_filter:
         steps = [{"$sample": {"size": SAMPLE_DOCUMENTS}}]
         cursor = await collection.aggregate_raw_batches(steps, batchSize=FIRST_BATCH_SIZE, allowDiskUse=True)
@@ -379,5 +395,6 @@ async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Sc
 
 
 async def describe_collection(collection: Collection) -> Stream:
-    schema, records = await _sample_schema(collection, {}), await collection.estimated_document_count()
+    schema = await _sample_schema(collection, {})
+    records = await collection.estimated_document_count()
     return Stream(name=collection.name, schema=schema, records=records)

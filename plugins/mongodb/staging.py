@@ -53,7 +53,8 @@ class StagingCollection:
         """Note the run. Raises Permanent if the collection belongs to another task, or if the run came too late."""
         from pymongo import ReturnDocument
 
-        context, runs = self._context, self._target.database[RUNS]
+        context = self._context
+        runs = self._target.database[RUNS]
         others = {"collection": self._target.name, "task": {"$ne": context.task}}
         if not is_shared and (other := await runs.find_one(others)):
             raise Permanent(
@@ -76,15 +77,18 @@ class StagingCollection:
         if documents:
             empty = bson.encode({"shard": self._context.shard, "mark": self._commit_id, "record": {}})
             # BSON: 4 bytes of length, the fields, a zero. So the empty record has 5 bytes.
-            fields, size = empty[4:-6], len(empty) - 5
+            fields = empty[4:-6]
+            size = len(empty) - 5
             staged = [b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents]
             await self._staged.insert_many([*map(RawBSONDocument, staged)], ordered=False)
             self._count += len(documents)
 
     def seal_commit(self) -> tuple[int, ObjectId | None]:
         """Return the number of records since the last call, and their commit id."""
-        count, commit_id = self._count, self._commit_id
-        self._count, self._commit_id = 0, ObjectId()
+        count = self._count
+        commit_id = self._commit_id
+        self._commit_id = ObjectId()
+        self._count = 0
         return count, commit_id if count else None
 
 
@@ -133,7 +137,8 @@ async def _move_staged_records(
     """Return False if another node has published this run, or a newer one, in the meantime."""
     from pymongo.errors import OperationFailure
 
-    commit_ids, staged = await _list_commit_ids(target, run), get_staging_collection(target, run.task, run.run)
+    commit_ids = await _list_commit_ids(target, run)
+    staged = get_staging_collection(target, run.task, run.run)
     newer = {
         "state": {"$in": PUBLISHED_STATES},
         "$expr": {"$gt": [["$generation", "$run"], [run_document["generation"], run.run]]},
@@ -184,7 +189,8 @@ async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId
     query = {**match_run(target, run.task, run.run), "shard": {"$in": list(run.shards)}}
     shards = await target.database[POSITIONS].find(query).to_list()
     commit_ids = [commit_id for shard in shards for commit_id in shard["marks"]]
-    records, staging = sum(shard["records"] for shard in shards), get_staging_collection(target, run.task, run.run)
+    records = sum(shard["records"] for shard in shards)
+    staging = get_staging_collection(target, run.task, run.run)
     staged_count = await staging.count_documents({"mark": {"$in": commit_ids}})
     if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
@@ -198,7 +204,8 @@ async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId
 async def _drop_old_run(target: Collection, run: dict[str, Any], *, replaces: bool) -> None:
     """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
     await get_staging_collection(target, run["task"], run["run"]).drop()
-    runs, query = target.database[RUNS], {"_id": run["_id"]}
+    runs = target.database[RUNS]
+    query = {"_id": run["_id"]}
     if replaces or run["state"] == "complete":
         await runs.delete_one(query)
     else:

@@ -84,7 +84,9 @@ def decode_documents(data: bytes, options: CodecOptions[Record] = JSON_OPTIONS) 
     """Decode concatenated BSON documents into records. Documents with text that is not UTF-8 are rejected."""
     with contextlib.suppress(bson.errors.InvalidBSON):
         return bson.decode_all(data, options), []
-    good, bad, offset = list[Record](), list[Rejected](), 0
+    good = list[Record]()
+    bad = list[Rejected]()
+    offset = 0
     while offset < len(data):
         end = offset + read_document_size(data, offset)[0]
         try:

@@ -31,7 +31,8 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
 
 
 async def read_content(target: Collection, task: str) -> SinkContent:
-    documents, state = await _count_documents(target), await _read_state(target, task)
+    documents = await _count_documents(target)
+    state = await _read_state(target, task)
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
@@ -121,7 +122,8 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext, site:
 async def verify_shards(
     target: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
-    run, positions = match_run(target, context.task, context.run), target.database[POSITIONS]
+    run = match_run(target, context.task, context.run)
+    positions = target.database[POSITIONS]
     stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
     damaged = []
     if marks := [mark for shard in stored for mark in shard["marks"]]:

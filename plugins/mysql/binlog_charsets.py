@@ -48,7 +48,8 @@ async def load_text_decoder(db: Mysql, charset: str) -> TextDecoder:
             f"SELECT maxlen FROM information_schema.character_sets WHERE character_set_name = '{charset}'"
         )
         lengths = range(1, 3 if charset == "gb18030" else longest + 1)
-        sequences, text = " UNION ALL ".join(_SEQUENCES[length] for length in lengths), f"CONVERT(b USING {charset})"
+        sequences = " UNION ALL ".join(_SEQUENCES[length] for length in lengths)
+        text = f"CONVERT(b USING {charset})"
         is_character = f"char_length({text}) = 1 AND hex({text}) = hex(b)" if longest > 1 else "TRUE"
         rows = await db.fetch_rows(f"SELECT hex(b), {text} FROM ({sequences}) s WHERE {is_character}")
         characters = {bytes.fromhex(digits): character or "?" for digits, character in rows}

@@ -24,8 +24,15 @@ HEADER = struct.Struct("<IBIIIH")
 _THREAD_SPECIFIC = 0x4
 _START = HEADER.size
 _IGNORABLE = 0x80
-_ROTATE, _FORMAT_DESCRIPTION, _TABLE_MAP, _HEARTBEAT, _PARTIAL_UPDATE, _PAYLOAD = 4, 15, 19, 27, 39, 40
-_LOAD_QUERY, _COMPRESSED_QUERY, _FIRST_COMPRESSED_ROWS = 18, 165, 166
+_ROTATE = 4
+_FORMAT_DESCRIPTION = 15
+_TABLE_MAP = 19
+_HEARTBEAT = 27
+_PARTIAL_UPDATE = 39
+_PAYLOAD = 40
+_LOAD_QUERY = 18
+_COMPRESSED_QUERY = 165
+_FIRST_COMPRESSED_ROWS = 166
 _ROW_KINDS: dict[int, Literal["insert", "update", "delete"]] = {
     **dict.fromkeys((23, 30, 166, 169), "insert"),
     **dict.fromkeys((24, 31, 167, 170, _PARTIAL_UPDATE), "update"),
@@ -39,9 +46,15 @@ _IRRELEVANT = frozenset((*_STATEMENT_CONTEXT, 3, 28, 29, 35, 36, 37, 160, 161, 1
 _QUERY = struct.Struct("<8xBHH")
 _STATUS_SIZES = {0: 4, 1: 8, 3: 4}
 """The status variables of a fixed size that can precede the character set of a statement."""
-_SQL_MODE, _CHARSET, _CATALOG = 1, 4, 6
-_STANDALONE, _GROUP_COMMIT_ID, _PREPARED_XA, _COMPLETED_XA = 1, 2, 64, 128
-_END_OF_STATEMENT, _NO_FOREIGN_KEY_CHECKS = 1, 2
+_SQL_MODE = 1
+_CHARSET = 4
+_CATALOG = 6
+_STANDALONE = 1
+_GROUP_COMMIT_ID = 2
+_PREPARED_XA = 64
+_COMPLETED_XA = 128
+_END_OF_STATEMENT = 1
+_NO_FOREIGN_KEY_CHECKS = 2
 _ZSTD = 0
 
 
@@ -185,7 +198,8 @@ class EventParser:
             42: self._parse_tagged_gtid,
             162: self._parse_mariadb_gtid,
         }
-        self.file, self.offset = "", 0
+        self.file = ""
+        self.offset = 0
 
     def parse_events(self, data: bytes) -> Iterator[BinlogEvent]:
         """Yield what an event of the stream contains. Raises ValueError if it is damaged or unknown.
@@ -197,7 +211,8 @@ class EventParser:
             raise ValueError(f"an event has {len(data)} bytes instead of {size}")
         data = self._strip_checksum(kind, data)
         if kind == _ROTATE:
-            self.file, self.offset = data[_START + 8 :].decode(), int.from_bytes(data[_START : _START + 8], "little")
+            self.file = data[_START + 8 :].decode()
+            self.offset = int.from_bytes(data[_START : _START + 8], "little")
             yield Rotate(self.offset, self.file)
             return
         if end:  # it has 32 bits, and a large transaction can make a file longer than that
@@ -233,7 +248,9 @@ class EventParser:
         raise ValueError(f"an event has the unknown type {kind}")
 
     def _parse_rows(self, kind: int, time: int, data: bytes) -> Rows | OtherEvent:
-        table, flags, offset = self._tables.get(data[_START : _START + 6]), data[_START + 6], _START + 8
+        table = self._tables.get(data[_START : _START + 6])
+        flags = data[_START + 6]
+        offset = _START + 8
         if flags & _END_OF_STATEMENT:
             self._tables.clear()
         if kind in _ROWS_WITH_EXTRA_DATA:
@@ -257,10 +274,8 @@ class EventParser:
         text = data[offset + name_size + 1 :]
         text = decompress_bytes(text) if kind == _COMPRESSED_QUERY else text
         decoded = _decode_statement(text, self._charsets.get(collation, "utf8"))
-        database, is_temporary = (
-            data[offset : offset + name_size].decode(),
-            HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC,
-        )
+        database = data[offset : offset + name_size].decode()
+        is_temporary = HEADER.unpack_from(data)[5] & _THREAD_SPECIFIC
         return Query(self.offset, time, database, decoded, error_code, sql_mode, bool(is_temporary))
 
     def _parse_mysql_gtid(self, _kind: int, time: int, data: bytes) -> Gtid:
@@ -279,7 +294,8 @@ class EventParser:
 
     def _parse_mariadb_gtid(self, _kind: int, time: int, data: bytes) -> Gtid:
         number, domain, flags = struct.unpack_from("<QIB", data, _START)
-        xid, offset = "", _START + 13 + (8 if flags & _GROUP_COMMIT_ID else 0)
+        xid = ""
+        offset = _START + 13 + (8 if flags & _GROUP_COMMIT_ID else 0)
         if flags & (_PREPARED_XA | _COMPLETED_XA):
             xid = _format_xid(data[offset + 6 :], *struct.unpack_from("<iBB", data, offset))
         gtid = f"{domain}-{HEADER.unpack_from(data)[2]}-{number}"
@@ -300,17 +316,20 @@ def split_strings(data: bytes) -> Iterator[bytes]:
 
 @functools.lru_cache(maxsize=4096)
 def _parse_table_map(data: bytes) -> TableMap:
-    database, offset = data[1 : 1 + data[0]].decode(), data[0] + 2
+    database = data[1 : 1 + data[0]].decode()
+    offset = data[0] + 2
     size, offset = read_packed(data, offset)
     table = data[offset : offset + size].decode()
     count, offset = read_packed(data, offset + size + 1)
     codes = data[offset : offset + count]
     size, offset = read_packed(data, offset + count)
     types = split_metadata(codes, data[offset : offset + size])
-    optional, offset = {}, offset + size + (count + 7) // 8
+    optional = {}
+    offset = offset + size + (count + 7) // 8
     while offset < len(data):
         size, start = read_packed(data, offset + 1)
-        optional[data[offset]], offset = data[start : start + size], start + size
+        optional[data[offset]] = data[start : start + size]
+        offset = start + size
     return TableMap(database, table, types, optional)
 
 
@@ -318,10 +337,12 @@ def _decompress_payload(data: bytes) -> Iterator[bytes]:
     """Yield the events of a compressed transaction, without holding more than one."""
     import pyarrow as pa
 
-    fields, offset = {}, _START
+    fields = {}
+    offset = _START
     while data[offset]:
         size, start = read_packed(data, offset + 1)
-        fields[data[offset]], offset = read_packed(data, start)[0], start + size
+        fields[data[offset]] = read_packed(data, start)[0]
+        offset = start + size
     stream = pa.BufferReader(pa.py_buffer(data)[offset + 1 :])
     remaining = fields.get(3) or stream.size()
     if fields[2] == _ZSTD:

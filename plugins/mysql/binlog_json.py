@@ -20,7 +20,11 @@ from plugins.mysql.binlog_values import (
     read_packed,
 )
 
-_LARGE_ARRAY, _LITERAL, _DOUBLE, _STRING, _OPAQUE = 3, 4, 11, 12, 15
+_LARGE_ARRAY = 3
+_LITERAL = 4
+_DOUBLE = 11
+_STRING = 12
+_OPAQUE = 15
 _INTEGERS = {kind: struct.Struct(f"<{code}") for kind, code in zip(range(5, 11), "hHiIqQ", strict=True)}
 _INLINED = {2: (_LITERAL, 5, 6), 4: (_LITERAL, 5, 6, 7, 8)}
 """The bytes of an offset -> the types whose values are stored in its place."""
@@ -35,12 +39,14 @@ def format_document(data: bytes, differences: bytes = b"") -> str:
     root = [_parse_value(data, data[0], 1) if data else "null"]
     offset = 0
     while offset < len(differences):
-        operation, value = differences[offset], None
+        operation = differences[offset]
+        value = None
         size, offset = read_packed(differences, offset + 1)
         path = differences[offset : (offset := offset + size)].decode()
         if operation != _REMOVE:
             size, offset = read_packed(differences, offset)
-            value, offset = _parse_value(differences, differences[offset], offset + 1), offset + size
+            value = _parse_value(differences, differences[offset], offset + 1)
+            offset = offset + size
         _apply_difference(root, operation, path, value)
     return _format_tree(root[0])
 
@@ -93,9 +99,13 @@ def _parse_value(data: bytes, kind: int, offset: int) -> Any:
 
 def _parse_container(data: bytes, kind: int, start: int) -> dict[str, Any] | list[Any]:
     """A count and a size are followed by the places of the keys, and then by the types and places of the values."""
-    width, code, is_object = 4 if kind & 1 else 2, "I" if kind & 1 else "H", kind < 2
-    count, position = int.from_bytes(data[start : start + width], "little"), start + 2 * width
-    keys, values = [], []
+    width = 4 if kind & 1 else 2
+    code = "I" if kind & 1 else "H"
+    is_object = kind < 2
+    count = int.from_bytes(data[start : start + width], "little")
+    position = start + 2 * width
+    keys = []
+    values = []
     if is_object:
         places = struct.iter_unpack(f"<{code}H", data[position : (position := position + count * (width + 2))])
         keys = [data[start + offset : start + offset + size].decode() for offset, size in places]
@@ -108,7 +118,9 @@ def _parse_container(data: bytes, kind: int, start: int) -> dict[str, Any] | lis
 def _read_string(data: bytes, offset: int) -> bytes:
     size = shift = 0
     while data[offset] & 0x80:
-        size, shift, offset = size | (data[offset] & 0x7F) << shift, shift + 7, offset + 1
+        size = size | (data[offset] & 0x7F) << shift
+        shift = shift + 7
+        offset = offset + 1
     return data[offset + 1 : offset + 1 + (size | data[offset] << shift)]
 
 

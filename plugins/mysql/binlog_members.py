@@ -29,7 +29,8 @@ async def read_members(db: Mysql, table: str, column: str, declaration: str, cha
     for escaped in _MEMBER.findall(declaration):
         text = re.sub(r"''|\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), escaped)
         members.append(None if not charset or ("?" in text and charset in _WIDE_CHARSETS) else text)
-    quoted, is_set = db.quote_name(column), declaration.startswith("set")
+    quoted = db.quote_name(column)
+    is_set = declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:
         numbers = [1 << index - 1 for index in unknown] if is_set else unknown
         if (row := await _find_value(db, table, quoted, numbers, is_set=is_set)) is None:

@@ -53,7 +53,9 @@ _CODES: dict[str, tuple[int, ...]] = {
 """The name of a declared type -> the codes that it can have in the log."""
 _NUMBERS = {*INTEGER_BYTES, TypeCode.FLOAT, TypeCode.DOUBLE, TypeCode.DECIMAL, TypeCode.YEAR}
 _STRINGS = {*_CODES["char"], *_CODES["varchar"], *_CODES["text"], TypeCode.VECTOR}
-_SIGNEDNESS, _DEFAULT_CHARSET, _COLUMN_CHARSET = 1, 2, 3
+_SIGNEDNESS = 1
+_DEFAULT_CHARSET = 2
+_COLUMN_CHARSET = 3
 _MEMBER_FIELDS = {TypeCode.SET: 5, TypeCode.ENUM: 6}
 _CURRENT_ROW_ENDS = ("2038-01-19 03:14:07.999999", "2106-02-07 06:28:15.999999")
 """The end of a current row in a system-versioned table, before and since MariaDB 11.5."""
@@ -121,7 +123,8 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
         for name, declaration, charset, _ in columns
         if declaration.startswith(("enum", "set"))
     }
-    [[mode]], hidden = await db.fetch_rows("SELECT @@sql_mode"), len(columns) - declared
+    [[mode]] = await db.fetch_rows("SELECT @@sql_mode")
+    hidden = len(columns) - declared
     return TableLayout(columns, decoders, await read_collations(db), is_mariadb, hidden, members, "PAD_CHAR" in mode)
 
 
@@ -144,11 +147,10 @@ class ImageDecoder:
     """
 
     def __init__(self, table: TableMap, layout: TableLayout, columns: Iterable[Column]) -> None:
-        wanted, declared = (
-            {column.name: column for column in columns},
-            {column.name: column for column in layout.columns},
-        )
-        names, own = table.names, [*declared][: len(declared) - layout.hidden]
+        wanted = {column.name: column for column in columns}
+        declared = {column.name: column for column in layout.columns}
+        names = table.names
+        own = [*declared][: len(declared) - layout.hidden]
         if not names:
             if not layout.hidden < len(table.types) <= len(declared):
                 raise TableMismatch(f"the log has {len(table.types)} columns for it, but it has {len(declared)}")
@@ -157,7 +159,8 @@ class ImageDecoder:
         earlier = own[: max((index + 1 for index, name in enumerate(own) if name in names), default=len(own))]
         if missing := (wanted.keys() - declared.keys()) | (wanted.keys() & earlier).difference(names):
             raise TableMismatch(f"the log lacks its column {min(missing)}")
-        self._layout, self._is_versioned = layout, any(column.is_row_end for column in layout.columns)
+        self._layout = layout
+        self._is_versioned = any(column.is_row_end for column in layout.columns)
         self._readers: list[tuple[str, Reader]] = []
         """For each column of the log, its key in the record or "", and its reader."""
         self._documents: dict[int, tuple[Reader, Callable[[str], Any] | None]] = {}
@@ -206,14 +209,16 @@ class ImageDecoder:
             raise TableMismatch(f"a row in the log cannot be decoded: {error}") from error
 
     def _decode_rows(self, event: Rows) -> list[tuple[Record | None, Record | None]]:
-        data, kind = event.data, event.kind
+        data = event.data
+        kind = event.kind
         count, offset = read_packed(data, 0)
         first = second = data[offset : (offset := offset + (count + 7) // 8)]
         if kind == "update":
             second = data[offset : (offset := offset + len(first))]
         if not any(first):  # such rows take no bytes, so they cannot be counted
             raise ValueError("it has no values; set binlog_row_image = FULL")
-        old, new = self._select_readers(first), self._select_readers(second)
+        old = self._select_readers(first)
+        new = self._select_readers(second)
         rows: list[tuple[Record | None, Record | None]] = []
         before = after = None
         while offset < len(data):
@@ -253,7 +258,8 @@ class ImageDecoder:
         """Read which JSON columns the next image has as differences from `stored`, and return its readers."""
         has_differences, offset = read_packed(data, offset)
         size = (len(self._documents) + 7) // 8 if has_differences else 0
-        bits, readers = int.from_bytes(data[offset : offset + size], "little"), [*self._readers]
+        bits = int.from_bytes(data[offset : offset + size], "little")
+        readers = [*self._readers]
         for bit, (index, (read, to_json)) in enumerate(self._documents.items()):
             if bits >> bit & 1 and (name := readers[index][0]):
                 if stored.get(name) is None:

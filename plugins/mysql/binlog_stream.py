@@ -32,8 +32,12 @@ MAX_PAUSE = 86_400
 """Seconds for which the server waits while we do not read."""
 _EVENT_BYTES = 32
 """What an event counts for in a batch, besides its rows."""
-_FULL_PACKET, _EVENT, _ERROR = 0xFF_FFFF, 0, 0xFF
-_DUMP, _DUMP_GTID, _THROUGH_GTID = 0x12, 0x1E, 4
+_FULL_PACKET = 0xFF_FFFF
+_EVENT = 0
+_ERROR = 0xFF
+_DUMP = 0x12
+_DUMP_GTID = 0x1E
+_THROUGH_GTID = 4
 _SERVER_LOST = 2013
 
 
@@ -41,7 +45,9 @@ class BinlogStream(asyncio.Protocol):
     """The events of a binary log from some position on. Create it with `open`."""
 
     def __init__(self, db: Mysql, parser: EventParser, timeout: float) -> None:
-        self._db, self._parser, self._timeout = db, parser, max(timeout, MIN_SILENCE)
+        self._db = db
+        self._parser = parser
+        self._timeout = max(timeout, MIN_SILENCE)
         self._transport: asyncio.Transport = db.connection._transport  # noqa: SLF001 -- the driver does not offer it
         self._driver = self._transport.get_protocol()
         self._transport.set_protocol(self)
@@ -52,7 +58,9 @@ class BinlogStream(asyncio.Protocol):
         self._events: Iterator[BinlogEvent] = iter(())
         """What remains of the last message."""
         self._arrived = asyncio.Event()
-        self._queued, self._is_paused, self._is_lost = 0, False, False
+        self._queued = 0
+        self._is_paused = False
+        self._is_lost = False
         self._heard_at = asyncio.get_running_loop().time()
 
     @classmethod
@@ -65,7 +73,8 @@ class BinlogStream(asyncio.Protocol):
         `gtid_executed` or MariaDB's `gtid_binlog_pos`. `timeout`: seconds after which a silent server counts as lost.
         If the server refuses the position, the first `read_events` raises Permanent with the code "source-changed".
         """
-        is_mariadb, period = "MariaDB" in db.connection.server_version, int(HEARTBEAT_SECONDS * 1e9)
+        is_mariadb = "MariaDB" in db.connection.server_version
+        period = int(HEARTBEAT_SECONDS * 1e9)
         try:
             parser = EventParser(await read_collations(db))
             for role in ("master", "source"):
@@ -75,7 +84,9 @@ class BinlogStream(asyncio.Protocol):
             await db.execute(f"SET @mariadb_slave_capability = 4, net_write_timeout = {MAX_PAUSE}")
             if is_mariadb and gtids is not None:
                 await db.execute(f"SET @slave_connect_state = {PLACEHOLDER}", gtids)
-                file, offset, gtids = "", 4, None
+                file = ""
+                offset = 4
+                gtids = None
             command = _build_dump_command(file, offset, gtids, server_id)
         except BaseException:
             await db.close()
@@ -100,7 +111,8 @@ class BinlogStream(asyncio.Protocol):
         await self._db.close()
 
     def data_received(self, data: bytes) -> None:
-        buffer, offset = self._buffer, 0
+        buffer = self._buffer
+        offset = 0
         buffer += data
         with memoryview(buffer) as view:
             while offset + 4 <= len(buffer):
@@ -126,7 +138,9 @@ class BinlogStream(asyncio.Protocol):
         self._driver.connection_lost(exc)
 
     def _parse_messages(self, max_bytes: int) -> tuple[list[BinlogEvent], int]:
-        events, size, messages = list[BinlogEvent](), 0, self._messages
+        events = list[BinlogEvent]()
+        size = 0
+        messages = self._messages
         try:
             while size < max_bytes:
                 if (event := next(self._events, None)) is not None:
@@ -141,7 +155,8 @@ class BinlogStream(asyncio.Protocol):
             place = f"{self._parser.file} near offset {self._parser.offset}"
             raise Permanent(f"{self._db.label}: cannot read the binary log {place}: {error}", code="server") from error
         if self._is_paused and self._queued <= MAX_QUEUED_BYTES // 2 and not self._is_lost:
-            self._is_paused, self._heard_at = False, asyncio.get_running_loop().time()
+            self._heard_at = asyncio.get_running_loop().time()
+            self._is_paused = False
             self._transport.resume_reading()
         return events, size
 
@@ -149,12 +164,15 @@ class BinlogStream(asyncio.Protocol):
         from asyncmy.errors import OperationalError
 
         if self._messages or self._is_lost:  # an error, or the end of the stream at a shutdown
-            number, text = _SERVER_LOST, "the server has closed the connection for the binary log"
+            number = _SERVER_LOST
+            text = "the server has closed the connection for the binary log"
             if self._messages and (message := self._messages[0])[0] == _ERROR:
-                number, text = int.from_bytes(message[1:3], "little"), message[9:].decode(errors="replace")
+                number = int.from_bytes(message[1:3], "little")
+                text = message[9:].decode(errors="replace")
             async with self._db.guard_call():
                 raise OperationalError(number, text)
-        heard_at, silence = self._heard_at, asyncio.get_running_loop().time() - self._heard_at
+        heard_at = self._heard_at
+        silence = asyncio.get_running_loop().time() - self._heard_at
         self._arrived.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -179,7 +197,8 @@ def _encode_gtids(gtids: str) -> bytes:
     """Encode a set such as `uuid:1-5:7:tag:1-3,uuid:1`. Only MySQL 8.3 and later know the format with tags."""
     intervals: dict[tuple[str, str], list[bytes]] = {}
     for member in filter(None, "".join(gtids.split()).split(",")):
-        (server, *parts), tag = member.split(":"), ""
+        (server, *parts) = member.split(":")
+        tag = ""
         for part in parts:
             if part[0].isdigit():
                 first, _, last = part.partition("-")

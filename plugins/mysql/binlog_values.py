@@ -20,9 +20,13 @@ class TypeCode:
     TINY, SHORT, LONG, FLOAT, DOUBLE = range(1, 6)
     OLD_TIMESTAMP, LONGLONG, INT24, DATE, OLD_TIME, OLD_DATETIME, YEAR = range(7, 14)
     VARCHAR, BIT, TIMESTAMP, DATETIME, TIME = range(15, 20)
-    COMPRESSED_BLOB, COMPRESSED_VARCHAR, VECTOR = 140, 141, 242
+    COMPRESSED_BLOB = 140
+    COMPRESSED_VARCHAR = 141
+    VECTOR = 242
     JSON, DECIMAL, ENUM, SET = range(245, 249)
-    BLOB, STRING, GEOMETRY = 252, 254, 255
+    BLOB = 252
+    STRING = 254
+    GEOMETRY = 255
 
 
 class LogType(NamedTuple):
@@ -68,7 +72,8 @@ def decompress_bytes(data: bytes) -> bytes:
 
 def split_metadata(codes: bytes, metadata: bytes) -> tuple[LogType, ...]:
     """Return the types of the columns in a table map."""
-    types, offset = [], 0
+    types = []
+    offset = 0
     for code in codes:
         own = metadata[offset : (offset := offset + _METADATA_BYTES.get(code, 0))]
         if code == TypeCode.STRING and own:  # the real type, with two bits of the length in it
@@ -116,7 +121,8 @@ def chain_reader(read: Reader, convert: Callable[[Any], Any] | None) -> Reader:
 
 
 def _build_struct_reader(code: str) -> Reader:
-    unpack, size = struct.Struct(code).unpack_from, struct.calcsize(code)
+    unpack = struct.Struct(code).unpack_from
+    size = struct.calcsize(code)
     return lambda data, offset: (unpack(data, offset)[0], offset + size)
 
 
@@ -148,7 +154,8 @@ def build_decimal_reader(precision: int, scale: int) -> Reader:
     sign_bit = 1 << 8 * size - 1
 
     def read(data: bytes, offset: int) -> tuple[str, int]:
-        bits, number = int.from_bytes(data[offset : offset + size]), 0
+        bits = int.from_bytes(data[offset : offset + size])
+        number = 0
         sign, bits = ("", bits ^ sign_bit) if bits & sign_bit else ("-", bits ^ (sign_bit - 1))
         for factor, shift, mask in steps:
             number = number * factor + (bits >> shift & mask)
@@ -182,8 +189,10 @@ def _format_timestamp(seconds: int) -> str:
 def _build_time_reader(format_whole: Callable[[int], str], whole_bytes: int, digits: int) -> Reader:
     """A time is one big-endian number, with a byte for two digits of its fraction. Only TIMESTAMP has no sign."""
     fraction_bytes = (digits + 1) // 2
-    size, shift = whole_bytes + fraction_bytes, 8 * fraction_bytes
-    is_timestamp, mask = format_whole is _format_timestamp, (1 << shift) - 1
+    size = whole_bytes + fraction_bytes
+    shift = 8 * fraction_bytes
+    is_timestamp = format_whole is _format_timestamp
+    mask = (1 << shift) - 1
     zero = 0 if is_timestamp else 1 << 8 * size - 1
 
     def read(data: bytes, offset: int) -> tuple[str, int]:

@@ -107,7 +107,8 @@ async def _read_create_table(db: Mysql, name: TableName) -> str:
 
 
 async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinition:
-    quoted, engine = db.quote_name(*name), "".join(re.findall(r"^\) ENGINE=(\w+)", text, re.MULTILINE)[:1])
+    quoted = db.quote_name(*name)
+    engine = "".join(re.findall(r"^\) ENGINE=(\w+)", text, re.MULTILINE)[:1])
     if not text.startswith("CREATE TABLE") or engine.upper() in ("FEDERATED", "MRG_MYISAM", "CONNECT", "SPIDER"):
         return TableDefinition(text, problem="its rows are those of other tables; follow these, and exclude it")
     columns = []
@@ -156,7 +157,10 @@ class LogCatalog:
     """
 
     def __init__(self, server: MysqlServer, database: str, position: ChangePosition, *, pauses: bool) -> None:
-        self._server, self._database, self._states, self._pauses = server, database, position.tables, pauses
+        self._server = server
+        self._database = database
+        self._states = position.tables
+        self._pauses = pauses
         self.notes = position.origin["notes"] = msgspec.convert(position.origin.get("notes", {}), CatalogNotes)
         self.definitions: dict[TableName, TableDefinition] = {}
         self.followed: dict[TableName, str] = {}
@@ -172,7 +176,8 @@ class LogCatalog:
         self, db: Mysql, names: Collection[str], known: Mapping[str, Any], reached: LogOffset
     ) -> dict[str, TableInfo]:
         """Follow these tables from now on, and return the loads that are due. See `LogSource.list_tables`."""
-        before, is_first = self.followed.keys() & self.definitions.keys(), self._refreshed_at is None
+        before = self.followed.keys() & self.definitions.keys()
+        is_first = self._refreshed_at is None
         self.followed = {self.fold_name((self._database, name)): name for name in names}
         for name, state in self._states.items():  # the log may still have changes of a table that is gone
             if state.live:
@@ -190,9 +195,11 @@ class LogCatalog:
                 elif name not in known and (known or not is_first):
                     await self._skip_events(db, name)
         await self._find_parents(db, refresh=is_due)
-        notes, definitions = self.notes, self.definitions
+        notes = self.notes
+        definitions = self.definitions
         notes.skips = {name: places for name, places in notes.skips.items() if reached < places[1]}
-        reloads, notes.reloads = {**self._take_cascades(), **notes.reloads}, {}
+        reloads = {**self._take_cascades(), **notes.reloads}
+        notes.reloads = {}
         return {
             name: _build_info(definitions[key], Reload(name, *reloads[name]) if name in reloads else None)
             for name in names
@@ -210,7 +217,8 @@ class LogCatalog:
             await self._compare_versions(db, key, old.version)
 
     async def _compare_versions(self, db: Mysql, key: TableName, version: Sequence[Any]) -> None:
-        name, new = self.followed[key], self.definitions.get(key)
+        name = self.followed[key]
+        new = self.definitions.get(key)
         if new is None or not new.extends(version):
             await self.discard_events(db, name, "its columns or its key have changed" if new else "it was replaced")
         elif any(column.is_filled for column in new.columns[version[0] :]):
@@ -274,7 +282,8 @@ class LogCatalog:
     # ---- foreign keys
 
     async def _find_parents(self, db: Mysql, *, refresh: bool) -> None:
-        self.children, keys = {}, [*self.followed]
+        self.children = {}
+        keys = [*self.followed]
         for key in keys:
             if key not in self.followed and (refresh or key not in self.definitions):
                 await self.refresh_table(db, key)
@@ -299,7 +308,8 @@ class LogCatalog:
 
     def _take_cascades(self) -> dict[str, tuple[str, bool]]:
         """A load that has begun goes on first. It would otherwise never end on a table that is in use."""
-        now, due = time.monotonic(), {}
+        now = time.monotonic()
+        due = {}
         for name, (began, seen) in [*self._loads.items()]:
             is_loading = name in self._states and self._states[name].load
             self._loads[name] = began, now if is_loading else seen
@@ -307,10 +317,8 @@ class LogCatalog:
             began, seen = self._loads.get(name, (0, 0))
             is_paused = self._pauses and now < seen + CASCADE_PAUSE * (seen - began)
             if name not in self._states or not (self._states[name].load or is_paused):
-                due[name], self._loads[name] = (
-                    (f"a foreign key may have passed on a change of {parent}", True),
-                    (now, now),
-                )
+                due[name] = (f"a foreign key may have passed on a change of {parent}", True)
+                self._loads[name] = (now, now)
                 del self.notes.cascaded[name]
         return due
 

@@ -75,10 +75,12 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         """What remains of the events that were received."""
         self._decoders: dict[TableMap, tuple[TableDefinition, ChangeDecoder]] = {}
         self._file_sizes: dict[int, int] = {}
-        self._label, self._mirrors = "", False
+        self._label = ""
+        self._mirrors = False
 
     async def shutdown(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         try:
             if stream is not None:
                 await stream.close()
@@ -112,7 +114,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         """Raise Permanent with each setting and privilege that is missing."""
         async with self.borrow_connection() as db:
-            server, keys, warnings = await MysqlServer.read(db), {}, []
+            server = await MysqlServer.read(db)
+            keys = {}
+            warnings = []
             problems = await self._list_problems(db, server)
             for name in await self.list_table_names(db):
                 if (table := await read_definition(db, (self._database, name))) is not None:
@@ -142,7 +146,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
         async with self.borrow_connection() as db:
             server = await MysqlServer.read(db)
-            self._server, self._label, self._mirrors = server, db.label, context.changes.mirrors
+            self._server = server
+            self._label = db.label
+            self._mirrors = context.changes.mirrors
             self._require_nothing(db, await server.list_missing_settings(db, self._database))
             if position is None:
                 await self.require_named_tables(db)
@@ -155,7 +161,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
                 if position.origin["server"] != server.identity:
                     self._catalog.forget_offsets()
                 start = position.log = BinlogPosition("", 0, gtids=start.gtids, seeks=True)
-            position.origin["server"], self._position = server.identity, position
+            position.origin["server"] = server.identity
+            self._position = position
         self._reader = TransactionReader(start, self._wants_rows, self._explain_loss)
         await self._open_stream(context.changes.owner.strip())
         if not (start.created or start.seeks):
@@ -203,7 +210,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         events: list[Event] = []
         unknown: dict[str, list[Record]] = {}
-        size, steps = 0 if self._steps else await self._receive_events(timeout), self._steps
+        size = 0 if self._steps else await self._receive_events(timeout)
+        steps = self._steps
         while steps and len(events) < EVENTS_PER_READ:
             if (step := next(steps[0], None)) is None:
                 steps.popleft()
@@ -224,18 +232,23 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return key in self._catalog.followed or key in self._catalog.children
 
     async def _read_rows(self, event: Rows, unknown: dict[str, list[Record]]) -> Sequence[Event]:
-        catalog, events = self._catalog, list[Event]()
+        catalog = self._catalog
+        events = list[Event]()
         key = catalog.fold_name((event.table.database, event.table.table))
-        name, definition, rows = catalog.followed.get(key), catalog.definitions.get(key), None
+        name = catalog.followed.get(key)
+        definition = catalog.definitions.get(key)
+        rows = None
         if name is not None and definition is None:
             events = [Reload(name, "it was dropped or renamed")]
         elif name is not None and catalog.skips_event(name, self._reader.position.offset):
-            definition, events = None, [CatalogChange()] * (name in catalog.notes.reloads)
+            definition = None
+            events = [CatalogChange()] * (name in catalog.notes.reloads)
         try:
             if definition is not None and definition.described is not None:
                 decoder, rows = await self._decode_rows(event, key, definition)
                 if name is not None:
-                    lacking, count = unknown.setdefault(name, []), len(unknown[name])
+                    lacking = unknown.setdefault(name, [])
+                    count = len(unknown[name])
                     events += (
                         changes := decoder.build_changes(rows, _format_time(self._reader.time or event.time), lacking)
                     )
@@ -286,7 +299,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         """Describe a table with the types that its last load has had."""
         assert definition.described is not None
         name = self._catalog.followed.get(key, key[1])
-        described, wide = replace(definition.described, name=name), self._catalog.notes.wide.get(name, ())
+        described = replace(definition.described, name=name)
+        wide = self._catalog.notes.wide.get(name, ())
         fields = tuple(
             column.fallback[1] for column in described.columns.values() if column.fallback and column.name in wide
         )
@@ -314,7 +328,9 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return ()
 
     async def _read_statement(self, step: Executed) -> Sequence[Event]:
-        (statement, query), catalog, offset = step, self._catalog, self._reader.position.offset
+        (statement, query) = step
+        catalog = self._catalog
+        offset = self._reader.position.offset
         if statement.kind == "truncate" and not (query.error_code or query.is_temporary):
             key = catalog.fold_name(statement.tables[0])
             name = catalog.followed.get(key)
@@ -332,7 +348,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         return ()
 
     def _request_loads(self, tables: set[TableName] | None, reason: str) -> Sequence[Event]:
-        catalog, events = self._catalog, list[Event]()
+        catalog = self._catalog
+        events = list[Event]()
         for key in catalog.followed if tables is None else {*map(catalog.fold_name, tables)}:
             name = catalog.followed.get(key)
             if name is not None and key not in catalog.definitions:

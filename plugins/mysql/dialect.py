@@ -69,7 +69,9 @@ FIXED_BINARY = "BINARY"
 """`Column.type` of bytes of a fixed length. The binary log leaves out zeros at their end."""
 UTF8_CHAR_BYTES = 4
 """The bytes that the server counts per character."""
-NO_TABLE, LOCK_TIMEOUT, CONCURRENT_DDL = 1146, 1205, 1684
+NO_TABLE = 1146
+LOCK_TIMEOUT = 1205
+CONCURRENT_DDL = 1684
 CANNOT_CONNECT = 2003
 SERVER_ERRORS = (range(2000), range(3000, 5000))
 """Other error numbers come from the driver or from a proxy: the connection broke."""
@@ -105,14 +107,19 @@ class FieldType:
 
     DECIMAL, TINY, SHORT, LONG, FLOAT, DOUBLE = range(6)
     TIMESTAMP, LONGLONG, INT24, DATE, TIME, DATETIME, YEAR = range(7, 14)
-    BIT, JSON, NEWDECIMAL = 16, 245, 246
+    BIT = 16
+    JSON = 245
+    NEWDECIMAL = 246
     TINY_BLOB, MEDIUM_BLOB, LONG_BLOB, BLOB, VAR_STRING, STRING, GEOMETRY = range(249, 256)
 
 
 class FieldFlag:
     """The flags of a column in MySQL's client protocol."""
 
-    NOT_NULL, UNSIGNED, ENUM, SET = 1, 32, 256, 2048
+    NOT_NULL = 1
+    UNSIGNED = 32
+    ENUM = 256
+    SET = 2048
 
 
 _INTEGER_TYPES = {int, bool, type(None)}
@@ -257,7 +264,8 @@ class Mysql(ServerDatabase):
     async def connect(self) -> Self:
         from asyncmy.converters import conversions
 
-        url, timeout = self._settings.url, self._settings.timeout
+        url = self._settings.url
+        timeout = self._settings.timeout
         arguments = {
             "host": self._settings.address or url.host,
             "port": url.port,
@@ -317,12 +325,15 @@ class Mysql(ServerDatabase):
         return msgspec.structs.replace(key, **changes)
 
     def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
-        own, convert = column.value_type.kind, column.to_json
+        own = column.value_type.kind
+        convert = column.to_json
         kind = {"integer": own, "number": "float64", "binary": "binary"}.get(column.kind, "text")
         if column.key_type == "bit":
-            kind, convert = "binary", any if own == "boolean" else convert
+            kind = "binary"
+            convert = any if own == "boolean" else convert
         elif own == "boolean":
-            kind, convert = "int8", lambda number: bool(number) if number in (0, 1) else number
+            kind = "int8"
+            convert = _convert_flag
         elif own == "json":
             convert = JsonText
         elif own == "decimal" and convert is None and "zerofill" in column.declaration:
@@ -415,7 +426,8 @@ class Mysql(ServerDatabase):
         """Lift the limit on the time of a statement, which would include the time that the sinks take."""
         from asyncmy.cursors import SSCursor
 
-        limit, wait = "max_statement_time" if self._mariadb else "max_execution_time", int(self._settings.timeout) + 1
+        limit = "max_statement_time" if self._mariadb else "max_execution_time"
+        wait = int(self._settings.timeout) + 1
         [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
         await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
         async with self.guard_call():
@@ -544,14 +556,15 @@ class Mysql(ServerDatabase):
         return dict(map(tuple, rows))
 
     def _take_connection(self, other: Self) -> None:
-        self.connection, self._transport, other.connection, other._transport = (
-            other.connection,
-            other._transport,
-            None,
-            None,
-        )
-        self._mariadb, self._max_packet, self.types = other._mariadb, other._max_packet, other.types
-        self._read_connection, self._is_mysql_5 = other._read_connection, other._is_mysql_5
+        self.connection = other.connection
+        self._transport = other._transport
+        other.connection = None
+        other._transport = None
+        self._mariadb = other._mariadb
+        self._max_packet = other._max_packet
+        self.types = other.types
+        self._read_connection = other._read_connection
+        self._is_mysql_5 = other._is_mysql_5
 
     def _is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing() and self.connection.connected
@@ -741,7 +754,8 @@ class Mysql(ServerDatabase):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        target, listed = self.quote_table(schema, table), self.quote_columns(columns)
+        target = self.quote_table(schema, table)
+        listed = self.quote_columns(columns)
         for start in range(0, len(next(iter(columns.values()))), MAX_INSERT_ROWS):
             chunk = [column[start : start + MAX_INSERT_ROWS] for column in columns.values()]
             await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
@@ -826,7 +840,9 @@ class Mysql(ServerDatabase):
         return isinstance(value, str) and _SPECIAL_TIME.fullmatch(value) is not None
 
     def _describe_column(self, field: Any) -> Column:
-        code, quoted, scale = field.type_code, self.quote_name(field.name), field.scale
+        code = field.type_code
+        quoted = self.quote_name(field.name)
+        scale = field.scale
         if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
             signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
             kind, convert = describe_decimal(field.length - signs, scale)
@@ -907,7 +923,8 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
         return connection
 
     tunnel = settings.route.tunnel
-    tls, server = settings.tls, (settings.url.host, settings.url.port, tunnel)
+    tls = settings.tls
+    server = (settings.url.host, settings.url.port, tunnel)
     if tls != "off" and (tls != "auto" or server not in _without_tls):
         try:
             return await connect(create_tls_context(settings))
@@ -916,6 +933,11 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
                 raise
             _without_tls.add(server)
     return await connect(None)
+
+
+def _convert_flag(number: int) -> bool | int:
+    """Read a `tinyint(1)` as a boolean, unless it holds another number than 0 or 1."""
+    return bool(number) if number in (0, 1) else number
 
 
 def _refuse_long_numbers(documents: Sequence[str | None]) -> None:
@@ -940,7 +962,8 @@ def _format_utc_time(text: str) -> str:
 
 
 def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
-    value_type, native = mysql_types.from_native_type(declaration), (mysql_types.SYSTEM, declaration)
+    value_type = mysql_types.from_native_type(declaration)
+    native = (mysql_types.SYSTEM, declaration)
     if column.kind == "binary":
         value_type = Type("binary")
         if column.key_type in ("enum", "set"):  # the catalogue cannot show all members that are bytes
@@ -958,7 +981,9 @@ def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
 
 def _build_declaration(field: Any) -> str:
     """Return a declaration that holds the values of a column of a result."""
-    code, unsigned, binary = field.type_code, bool(field.flags & FieldFlag.UNSIGNED), field.charsetnr == BINARY_CHARSET
+    code = field.type_code
+    unsigned = bool(field.flags & FieldFlag.UNSIGNED)
+    binary = field.charsetnr == BINARY_CHARSET
     if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
         digits = max(field.length - (field.scale > 0) - (not unsigned), field.scale, 1)
         return f"decimal({min(digits, 65)},{field.scale})"
@@ -1029,7 +1054,8 @@ def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str
     parts_by_index: dict[str, list[Row]] = {}
     for row in rows:
         parts_by_index.setdefault(row[2], []).append(row)
-    whole, prefixed = dict[str, TableIndex](), dict[str, TableIndex]()
+    whole = dict[str, TableIndex]()
+    prefixed = dict[str, TableIndex]()
     for name, parts in parts_by_index.items():
         (prefixed if any(part[7] for part in parts) else whole)[name] = TableIndex(
             tuple(part[4] for part in parts),

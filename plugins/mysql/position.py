@@ -54,7 +54,8 @@ class GtidSet:
         self._parts: dict[str, str] = {}
         """A domain of MariaDB, or a server of MySQL with its tag -> its part of the text."""
         for member in filter(None, "".join(text.split()).split(",")):
-            (server, *parts), tag = member.split(":"), ""
+            (server, *parts) = member.split(":")
+            tag = ""
             if not parts:
                 self.add_gtid(member)
             for part in parts:

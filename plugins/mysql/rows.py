@@ -24,13 +24,15 @@ class ChangeDecoder:
     """
 
     def __init__(self, logged: TableMap, definition: TableDefinition, described: Relation, schema: Schema) -> None:
-        layout, names = definition.layout, [column.name for column in definition.columns]
+        layout = definition.layout
+        names = [column.name for column in definition.columns]
         assert layout is not None
         added = {*names[len(names) - max(0, len(layout.columns) - len(logged.types)) :]}
         layout = layout._replace(columns=[column for column in layout.columns if column.name not in added])
         columns = [column for column in described.columns.values() if column.name not in added]
         self.rows = ImageDecoder(logged, layout, columns)
-        self._names, self._table = [column.name for column in columns], described.name
+        self._names = [column.name for column in columns]
+        self._table = described.name
         self._schema = Schema(tuple(field for field in schema.fields if field.name not in added), schema.key)
         self._generated = definition.generated if layout.is_mariadb else set()
         """MariaDB may omit these columns although they have changed."""
@@ -45,11 +47,16 @@ class ChangeDecoder:
 
         Adds to `unknown` the records that lack values which no earlier change has had.
         """
-        table, schema, key, width, changes = self._table, self._schema, self._schema.key, len(self._names), []
+        table = self._table
+        schema = self._schema
+        key = self._schema.key
+        width = len(self._names)
+        changes = []
         for before, after in rows:
             if before is not None and len(before) < width and not (key and all(name in before for name in key)):
                 raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
-            kind, row = "insert", after
+            kind = "insert"
+            row = after
             if after is not None and len(after) < width:
                 row = self._complete_row(before, after, unknown)
             if before is not None:
@@ -59,10 +66,12 @@ class ChangeDecoder:
                     old = before if len(before) == width else {name: before[name] for name in key}
                     if row is not None and UNCHANGED in row:
                         row[PREVIOUS_KEY] = {name: old[name] for name in key}
-                    old[CHANGE], old[CHANGED_AT] = "delete", changed_at
+                    old[CHANGE] = "delete"
+                    old[CHANGED_AT] = changed_at
                     changes.append(Change(table, schema, old))
             if row is not None:
-                row[CHANGE], row[CHANGED_AT] = kind, changed_at
+                row[CHANGE] = kind
+                row[CHANGED_AT] = changed_at
                 changes.append(Change(table, schema, row))
         return changes
 

@@ -85,7 +85,8 @@ class MysqlServer(NamedTuple):
 
     async def list_missing_settings(self, db: Mysql, database: str) -> list[str]:
         """Name each setting and privilege that is missing, with its remedy."""
-        variables, problems = self.variables, []
+        variables = self.variables
+        problems = []
         if variables["log_bin"] != "ON":
             problems.append("the server writes no binary log; set log_bin in its configuration, and restart it")
         if (value := variables["binlog_format"]) != "ROW":
@@ -133,15 +134,19 @@ class MysqlServer(NamedTuple):
             end = await self.find_log_end(db)
             while await read_snapshot_offset(db) < end:
                 await asyncio.sleep(WAIT_SECONDS)
-            prepared, deadline = {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}, time.monotonic() + XA_WAIT_SECONDS
+            prepared = {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}
+            deadline = time.monotonic() + XA_WAIT_SECONDS
             while prepared and time.monotonic() < deadline:
                 await asyncio.sleep(WAIT_SECONDS)
                 prepared &= {*await db.fetch_rows("XA RECOVER FORMAT = 'SQL'")}
             return
-        owners, count, groups = await _read_gtid_owners(db), await _count_anonymous_commits(db), 0
+        owners = await _read_gtid_owners(db)
+        count = await _count_anonymous_commits(db)
+        groups = 0
         while owners or (count and groups < COMMIT_GROUPS):
             await asyncio.sleep(WAIT_SECONDS)
-            owners, before = owners and owners & await _read_gtid_owners(db), count
+            owners = owners and owners & await _read_gtid_owners(db)
+            before = count
             count = count and await _count_anonymous_commits(db)
             groups += count < before
 

@@ -100,10 +100,8 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
         # The server also logs a CREATE TABLE IF NOT EXISTS that does nothing.
         return Statement("changes table" if words.startswith("CREATE OR") else "keeps rows", read_table(name_index))
     if name_index := _count_words(r"ALTER( ONLINE| IGNORE)* TABLE( IF EXISTS)?", words):
-        rest, tables = (
-            tokens[name_index + (3 if tokens[name_index + 1 : name_index + 2] == ["."] else 1) :],
-            read_table(name_index),
-        )
+        rest = tokens[name_index + (3 if tokens[name_index + 1 : name_index + 2] == ["."] else 1) :]
+        tables = read_table(name_index)
         for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
             tables += read_table(words.count(" ", 0, other.end()))
         kinds = {*map(_classify_alteration, _split_clauses(rest))}

@@ -65,8 +65,10 @@ class TransactionReader:
     def __init__(
         self, position: BinlogPosition, wants: Callable[[Rows], bool], explain_loss: Callable[[str], Permanent]
     ) -> None:
-        self.position, self.time = position.prepared or position, 0.0
-        self._wants, self._explain_loss = wants, explain_loss
+        self.position = position.prepared or position
+        self.time = 0.0
+        self._wants = wants
+        self._explain_loss = explain_loss
         self._resume = position if position.prepared else None
         """Set while the log is read again, only for the XA transactions that are still prepared at this position."""
         self._gtids = None if position.gtids is None else GtidSet(position.gtids)
@@ -83,7 +85,8 @@ class TransactionReader:
         for _ in self._read_event(event):
             pass
         if self.position.offset >= resume.offset:
-            self._resume, self.position = None, resume
+            self._resume = None
+            self.position = resume
 
     def _read_event(self, event: BinlogEvent) -> Iterator[Step]:
         if type(event) is Rows:
@@ -141,7 +144,10 @@ class TransactionReader:
         transaction.held.append(step)
         transaction.size += size + _EVENT_BYTES
         if transaction.size > MAX_HELD_BYTES:
-            held, transaction.held, transaction.size, transaction.savepoints = transaction.held, [], 0, {}
+            held = transaction.held
+            transaction.held = []
+            transaction.size = 0
+            transaction.savepoints = {}
             if transaction.is_xa:
                 transaction.size = MAX_HELD_BYTES
                 transaction.held += [step for step in held if type(step) is Executed][:1]
@@ -151,10 +157,12 @@ class TransactionReader:
                 yield from held
 
     def _read_query(self, event: Query) -> Iterator[Step]:
-        statement, transaction = parse_statement(event.text, event.database), self._get_transaction()
+        statement = parse_statement(event.text, event.database)
+        transaction = self._get_transaction()
         match statement.kind:
             case "begin" | "xa start":
-                transaction.has_begun, transaction.is_xa = True, transaction.is_xa or statement.kind == "xa start"
+                transaction.has_begun = True
+                transaction.is_xa = transaction.is_xa or statement.kind == "xa start"
             case "savepoint":
                 transaction.savepoints[statement.name] = len(transaction.held)
             case "rollback to" | "rollback":
@@ -179,16 +187,19 @@ class TransactionReader:
         if not event.one_phase:
             transaction = self._get_transaction()
             transaction.start = BinlogPosition(self.position.file, self.position.at, self.position.created)
-            self._prepared[event.xid.lower()], self._open = transaction, dataclasses.replace(transaction, held=[])
+            self._open = dataclasses.replace(transaction, held=[])
+            self._prepared[event.xid.lower()] = transaction
         yield from self._commit_transaction(event)
 
     def _abandon_transaction(self) -> Iterator[Step]:
-        transaction, self._open = self._open, None
+        transaction = self._open
+        self._open = None
         if transaction is not None and transaction.is_passed:
             yield Gap(transaction.tables, "the server has crashed while it logged a transaction")
 
     def _commit_transaction(self, event: BinlogEvent) -> Iterator[Step]:
-        transaction, self._open = self._get_transaction(), None
+        transaction = self._get_transaction()
+        self._open = None
         yield from transaction.held
         if self._resume is None and self._gtids is not None:
             self._gtids = self._gtids if transaction.gtid else None

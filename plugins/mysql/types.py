@@ -71,10 +71,12 @@ TO_NATIVE = {
 }
 """A kind -> the type of a new column. `text(n)` is `varchar(n)` up to `MAX_VARCHAR_LENGTH`. A decimal without a
 precision is `decimal(65,30)`, and one with more digits than that is `longtext`."""
-MAX_PRECISION, MAX_SCALE = 65, 30
+MAX_PRECISION = 65
+MAX_SCALE = 30
 MAX_VARCHAR_LENGTH = 4000
 """Characters. Each takes four of the 65,535 bytes that all columns of a row may declare."""
-MAX_KEY_BYTES, MAX_FIXED_KEY_BYTES = 3072, 32
+MAX_KEY_BYTES = 3072
+MAX_FIXED_KEY_BYTES = 32
 """The bytes of all columns of an index, and the most that a number or a time takes of them."""
 
 _MEMBER = r"'(?:[^'\\\0?]|''|\\[\\nr])*'"  # SHOW COLUMNS writes an emoji as "?"

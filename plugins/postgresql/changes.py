@@ -40,7 +40,8 @@ from plugins.sql.reading import relation
 from plugins.sql.reading.change_source import SqlChangesOptions, SqlChangeSource
 from plugins.sql.reading.relation import Relation
 
-EVENTS_PER_READ, BYTES_PER_READ = 1000, 1 << 20
+EVENTS_PER_READ = 1000
+BYTES_PER_READ = 1 << 20
 """`read_events` returns at the first commit after either, or within a transaction at four times as much."""
 WAIT_SECONDS = 0.05
 """The time between two looks at transactions that must end first."""
@@ -117,7 +118,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         """A table without a key -> the snapshot of its load, and a position after all transactions in that."""
         self._recent = deque[int](maxlen=100_000)
         """The ids of the latest transactions that may not be visible yet."""
-        self._lsn, self._commit_time, self._changed_at = 0, 0.0, ""
+        self._lsn = 0
+        self._commit_time = 0.0
+        self._changed_at = ""
         self._origin: dict[str, Any] = {}
         """That of the position. "commit": the position and the time of the last commit that was read."""
         self._replayed: list[Any] | None = None
@@ -180,7 +183,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return await postgresql_catalog.read_tables(db, self.options.schema, names, self._slot.publication)
 
     async def shutdown(self) -> None:
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         try:
             if stream is not None:
                 await stream.close()
@@ -217,7 +221,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             start = min(position.log, await slot.take_over(db) or 0) if last else position.log
         if last and start < position.log:
             self._replayed = last if last[0] < start else []
-        self._lsn, self._origin = position.log, position.origin
+        self._lsn = position.log
+        self._origin = position.origin
         publication = log.quote_name(slot.publication).replace("'", "''")
         options = f"proto_version '1', publication_names '{publication}'"
         await stream.run_command(f"START_REPLICATION SLOT {slot.name} LOGICAL {_format_lsn(start)} ({options})")
@@ -254,7 +259,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if not await self._slot.has_publication(db):
             return f"the publication {self._slot.publication} was dropped"
         if exact and confirmed > position.log:
-            shared, key = self.context.shared, (ReplicationSlot, self._slot.name)
+            shared = self.context.shared
+            key = (ReplicationSlot, self._slot.name)
             if shared is not None and shared.get(key) != position.log:
                 shared[key] = position.log  # the slot's last reader may have committed since the sink was opened
                 raise PositionMoved(None)
@@ -264,7 +270,9 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
     async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
         assert self._stream is not None
         await self._stream.wait_for_messages(timeout)
-        messages, events, size = self._stream.messages, list[Event](), 0
+        messages = self._stream.messages
+        events = list[Event]()
+        size = 0
         while messages and self._replayed is not None:
             self._replay_message(messages)
         while messages:
@@ -289,7 +297,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     def _replay_message(self, messages: deque[bytes]) -> None:
         """Skip the next message if the sink has it. Otherwise end the replay; raises Permanent if the log differs."""
-        data, lsn = messages[0], 0
+        data = messages[0]
+        lsn = 0
         if data[0] == pgoutput.KEEPALIVE:
             lsn, _ = pgoutput.parse_keepalive(data)
         elif data[START] == pgoutput.BEGIN:
@@ -305,17 +314,20 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             raise self._explain_gap("the log differs from what was read before; the server was restored from a backup")
 
     def _handle_message(self, data: bytes, events: list[Event]) -> None:
-        parent, self._parent = self._parent, None
+        parent = self._parent
+        self._parent = None
         match data[START]:
             case pgoutput.BEGIN:
                 lsn, committed, xid = pgoutput.parse_begin(data)
-                self._begun, self._commit_time = (lsn, xid), committed.timestamp()
+                self._commit_time = committed.timestamp()
+                self._begun = (lsn, xid)
                 self._changed_at = committed.isoformat().replace("+00:00", "Z")
                 self._recent.append(xid)
             case pgoutput.COMMIT:
                 assert self._begun is not None
                 self._origin["commit"] = [self._begun[0], self._commit_time]
-                self._begun, self._lsn = None, pgoutput.parse_commit(data)
+                self._lsn = pgoutput.parse_commit(data)
+                self._begun = None
                 events.append(Commit(self._lsn, self._commit_time))
             case pgoutput.RELATION:
                 oid = int.from_bytes(data[START + 1 : START + 5])
@@ -352,7 +364,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         if not (name := self._find_table_name(oid)):
             self._decoders[oid] = None
             return None
-        logged, dimensions = self._log_relations[oid], dict[str, int]()
+        logged = self._log_relations[oid]
+        dimensions = dict[str, int]()
         async with self.borrow_connection() as db:
             if (key := self._dropped.get((oid, name))) is not None:
                 fits = _has_key(logged, key)
@@ -361,7 +374,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                     events.append(CatalogChange())
                     await self._note_new_columns(db, oid)
                 table = self._tables[oid]
-                key, fits = table.key, _is_earlier_form(logged, table)
+                key = table.key
+                fits = _is_earlier_form(logged, table)
                 dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
         if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
@@ -427,7 +441,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 postgresql_catalog.describe_table, owns_publication=self._slot.owns_publication
             )
             infos = {table.name: await describe(db, table, known.get(table.name)) for table in tables}
-        before, self._tables = self._tables, {table.oid: table for table in tables}
+        before = self._tables
+        self._tables = {table.oid: table for table in tables}
         gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
         self._decoders = {

@@ -54,7 +54,8 @@ class CopyPart(NamedTuple):
 
 def encode_values(column: Column, values: Sequence[Any]) -> Sequence[Any]:
     """Convert the values of a column for `encode_rows`. Raises ValueError."""
-    classes, kind = set(map(type, values)), column.value_type.kind
+    classes = set(map(type, values))
+    kind = column.value_type.kind
     if kind == "list" and column.declaration.startswith("box["):  # the only type whose arrays have semicolons
         arrays = (None if value is None else _format_array(value, column.value_type) for value in values)
         return [text and re.sub(r'(["}L]),', r"\1;", text) for text in arrays]
@@ -114,10 +115,12 @@ def encode_rows(columns: Mapping[str, Sequence[Any]]) -> Iterator[CopyPart]:
     A JSON array without its brackets is a CSV line, except for escapes; the module `csv` is much slower. Each text is
     quoted, so the server never takes it for null.
     """
-    text, start = b"\n".join([line[1:-1] for line in map(to_json, zip(*columns.values(), strict=True))]) + b"\n", 0
+    text = b"\n".join([line[1:-1] for line in map(to_json, zip(*columns.values(), strict=True))]) + b"\n"
+    start = 0
     while start < len(text):
         end = text.find(b"\n", start + COPY_BYTES) + 1 or len(text)
-        part, start = text[start:end], end
+        part = text[start:end]
+        start = end
         data = _ESCAPE.sub(lambda match: _unescape_control_char(match[0]), part) if _CONTROL.search(part) else part
         yield CopyPart(data, {"format": "csv", "null": "null", "escape": "\\"})
 

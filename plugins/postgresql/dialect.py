@@ -72,7 +72,8 @@ APPLICATION_NAME = "collect-node"
 LOCK_TIMEOUT = "55P03"
 NUL = b"\\u0000"
 """The character NUL in JSON."""
-SWAP_WAIT, SWAP_POLLS = 1.0, 20
+SWAP_WAIT = 1.0
+SWAP_POLLS = 20
 """Seconds for which a swap waits for readers, and how often it looks at them."""
 FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
@@ -158,7 +159,8 @@ class Postgresql(ServerDatabase):
     async def connect(self) -> Self:
         import asyncpg
 
-        settings, url = self._settings, self._settings.url
+        settings = self._settings
+        url = self._settings.url
         connect = functools.partial(
             asyncpg.connect,
             host=url.socket or settings.address or url.host,
@@ -345,7 +347,8 @@ class Postgresql(ServerDatabase):
         return contextlib.nullcontext() if self._in_transaction else self.transaction()
 
     def _take_connection(self, other: Self) -> None:
-        self._connection, other._connection = other._connection, None
+        self._connection = other._connection
+        other._connection = None
 
     def _is_open(self) -> bool:
         """A BEGIN or a COMMIT that has failed may leave a transaction open. Such a connection counts as closed."""
@@ -491,11 +494,13 @@ class Postgresql(ServerDatabase):
         return None
 
     async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
-        target, actions = self.quote_table(schema, name), []
+        target = self.quote_table(schema, name)
+        actions = []
         if change.key is not None:
             actions += [f"DROP CONSTRAINT {key}" for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, target)]
         for column in change.columns:
-            old, (_, declaration) = table.columns[column.name], column.native or ("", "")
+            old = table.columns[column.name]
+            (_, declaration) = column.native or ("", "")
             if declaration != old.declaration:
                 value = "NULL" if change.empty else f"{old.quoted}::{declaration}"
                 actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
@@ -527,7 +532,8 @@ class Postgresql(ServerDatabase):
         return False
 
     async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
-        old, source = self.quote_table(schema, name), self.quote_table(schema, new)
+        old = self.quote_table(schema, name)
+        source = self.quote_table(schema, new)
         if await self.read_table_version(schema, name) is not None and not await self._try_drop_table(schema, name):
             return False
         await self.execute(
@@ -561,7 +567,8 @@ class Postgresql(ServerDatabase):
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quote_table(schema, name)
-        [[unique]], triggers = await self.fetch_rows(_UNIQUE_COUNT, source), await self.fetch_rows(_TRIGGERS, source)
+        [[unique]] = await self.fetch_rows(_UNIQUE_COUNT, source)
+        triggers = await self.fetch_rows(_TRIGGERS, source)
         return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
@@ -573,7 +580,8 @@ class Postgresql(ServerDatabase):
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
         """
-        source, target = self.quote_table(schema, name), self.quote_table(schema, copy)
+        source = self.quote_table(schema, name)
+        target = self.quote_table(schema, copy)
         statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
         for (column,) in await self.fetch_rows(_SERIALS, source):
             alter = f"ALTER TABLE {target} ALTER {self.quote_name(column)}"
@@ -663,12 +671,11 @@ class Postgresql(ServerDatabase):
         self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
     ) -> None:
         """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
-        target, listed = self.quote_table(schema, table), self.quote_columns(names)
+        target = self.quote_table(schema, table)
+        listed = self.quote_columns(names)
         if on_conflict:
-            schema, table = (
-                None,
-                f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}",
-            )
+            schema = None
+            table = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
             await self.execute(
                 f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
             )
@@ -686,9 +693,12 @@ class Postgresql(ServerDatabase):
         if pg_type.name in _NATIVE:
             kind, convert = _NATIVE[pg_type.name]
         elif pg_type.name in _NATIVE_ARRAYS:
-            kind, convert = "json", None
+            kind = "json"
+            convert = None
         elif pg_type.kind == "array":
-            kind, convert, select = "json", None, f"{select}::text[]"
+            kind = "json"
+            convert = None
+            select = f"{select}::text[]"
         else:
             kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
             select += "::text"

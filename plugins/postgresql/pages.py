@@ -14,7 +14,8 @@ from pyarrow import csv
 from plugins.sql.arrow_pages import TableRows, build_driver_schema
 from plugins.sql.database import PLACEHOLDER, RowPage
 
-MIN_READ_BYTES, READ_PAUSE = 64 << 10, 0.002
+MIN_READ_BYTES = 64 << 10
+READ_PAUSE = 0.002
 """After a smaller read, wait this many seconds. A wake-up for each 8 kB from the server took 40 % of the CPU."""
 _PARSE_OPTIONS = csv.ParseOptions(newlines_in_values=True, ignore_empty_lines=False)
 

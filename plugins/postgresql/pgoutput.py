@@ -20,7 +20,8 @@ IRRELEVANT = b"YO"
 """The name of a type, and the origin of a transaction."""
 EPOCH = datetime(2000, 1, 1, tzinfo=UTC)
 _TEXT, _NULL, _NEW = b"tnN"
-_BEGIN, _COLUMN = struct.Struct("!QqI"), struct.Struct("!Ii")
+_BEGIN = struct.Struct("!QqI")
+_COLUMN = struct.Struct("!Ii")
 
 
 class LogColumn(NamedTuple):
@@ -61,8 +62,11 @@ def parse_truncate(data: bytes) -> Sequence[int]:
 def parse_relation(data: bytes) -> LogRelation:
     begin = data.index(0, START + 5) + 1  # after the schema
     end = data.index(0, begin)
-    name, offset = data[begin:end].decode(), end + 4  # after the identity and a count
-    columns, identity = [], []
+    # after the identity and a count
+    name = data[begin:end].decode()
+    offset = end + 4
+    columns = []
+    identity = []
     while offset < len(data):
         end = data.index(0, offset + 1)
         columns.append(LogColumn(data[offset + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
@@ -81,12 +85,17 @@ class RowDecoder:
     def __init__(
         self, table: str, schema: Schema, decoders: Sequence[Callable[[str], Any] | None], *, has_old_rows: bool
     ) -> None:
-        self.table, self._schema, self._has_old_rows = table, schema, has_old_rows
+        self.table = table
+        self._schema = schema
+        self._has_old_rows = has_old_rows
         self._columns = [(field.name, decode) for field, decode in zip(schema.fields, decoders, strict=True)]
 
     def decode_changes(self, data: bytes, changed_at: str) -> Sequence[Change]:
         """Return one change; or a delete and an insert if the key has changed, or if there is no key."""
-        kind, key, offset, old = data[START], self._schema.key, START + 5, None
+        kind = data[START]
+        key = self._schema.key
+        offset = START + 5
+        old = None
         if data[offset] != _NEW:
             old, offset = self._decode_row(data, offset)
             old = old if self._has_old_rows else {name: old[name] for name in key}
@@ -106,7 +115,8 @@ class RowDecoder:
         return self._build_change(old, "delete", changed_at), self._build_change(row, "insert", changed_at)
 
     def _build_change(self, record: Record, kind: str, changed_at: str) -> Change:
-        record[CHANGE], record[CHANGED_AT] = kind, changed_at
+        record[CHANGE] = kind
+        record[CHANGED_AT] = changed_at
         return Change(self.table, self._schema, record)
 
     def _decode_row(self, data: bytes, offset: int) -> tuple[Record, int]:

@@ -16,7 +16,8 @@ MAX_QUEUED_BYTES = 8 << 20
 """The server is not read while this much waits to be decoded."""
 STATUS_SECONDS = 1.0
 """How often the server hears from us. It ends a connection after `wal_sender_timeout`, by default a minute."""
-_HEADER, _STATUS = struct.Struct("!BI"), struct.Struct("!cIcQQQq?")
+_HEADER = struct.Struct("!BI")
+_STATUS = struct.Struct("!cIcQQQq?")
 _COPY_DATA, _DATA_ROW, _ERROR, _READY, _COPY_BOTH, _COPY_DONE, _COMPLETE = b"dDEZWcC"
 
 
@@ -36,7 +37,8 @@ class ReplicationStream(asyncio.Protocol):
     """
 
     def __init__(self, db: Postgresql, timeout: float) -> None:
-        self._db, self._timeout = db, timeout
+        self._db = db
+        self._timeout = timeout
         self._transport = db.take_transport()
         self._driver = self._transport.get_protocol()
         self._transport.set_protocol(self)
@@ -50,7 +52,8 @@ class ReplicationStream(asyncio.Protocol):
         self.messages = deque[bytes]()
 
     def data_received(self, data: bytes) -> None:
-        buffer, offset = self._buffer, 0
+        buffer = self._buffer
+        offset = 0
         buffer += data
         with memoryview(buffer) as view:
             while len(buffer) - offset >= _HEADER.size:
@@ -75,7 +78,9 @@ class ReplicationStream(asyncio.Protocol):
 
     async def run_command(self, command: str) -> list[str | None]:
         """Run a command, and return its last row. After START_REPLICATION, the stream begins. Raises CollectError."""
-        text, row, error = command.encode() + b"\0", list[str | None](), None
+        text = command.encode() + b"\0"
+        row = list[str | None]()
+        error = None
         self._write(_HEADER.pack(ord("Q"), len(text) + 4) + text)
         while True:
             while not self._replies:
@@ -151,7 +156,8 @@ class ReplicationStream(asyncio.Protocol):
 
 
 def _parse_row(body: bytes) -> list[str | None]:
-    values, offset = list[str | None](), 2
+    values = list[str | None]()
+    offset = 2
     while offset < len(body):
         length = int.from_bytes(body[offset : offset + 4], signed=True)
         values.append(None if length < 0 else body[offset + 4 : offset + 4 + length].decode())

@@ -17,7 +17,8 @@ from plugins.sql.database import PLACEHOLDER, Database
 
 MIN_VERSION = 130_000
 """The first version that publishes a partitioned table as one."""
-RELEASE_POLLS, POLL_SECONDS = 100, 0.05
+RELEASE_POLLS = 100
+POLL_SECONDS = 0.05
 """How long to wait for a slot after its reader was told to end."""
 _OPTIONS = "publish_via_partition_root = true"
 

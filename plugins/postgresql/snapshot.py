@@ -75,7 +75,9 @@ class ImportedSnapshot(JoinedSnapshot):
     """A snapshot as one shard reads it. `source`: the SQL after FROM."""
 
     def __init__(self, db: Database, snapshot_id: str, source: str) -> None:
-        self._db, self._id, self._source = db, snapshot_id, source
+        self._db = db
+        self._id = snapshot_id
+        self._source = source
         self._gone: set[str] = set()
         self.exported = []
         self.wants_holder = False

@@ -21,7 +21,8 @@ _CASTS = {"money": "::numeric", "box": "::text"}
 
 def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
     """Return a column whose values are those of its `value_type`."""
-    own, declaration = column.value_type, column.native[1] if column.native else ""
+    own = column.value_type
+    declaration = column.native[1] if column.native else ""
     cast = _CASTS.get(declaration.rstrip("[]"), "")
     if own.kind == "list":
         while own.kind == "list":
@@ -39,7 +40,8 @@ def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
 
 def choose_output_decoder(column: Column, count_changed: ChangeCounter) -> Callable[[str], Any] | None:
     """Return the function that turns a type's own output, as the log has it, into the value that a query gives."""
-    own, element = column.value_type, column.declaration.rstrip("[]")
+    own = column.value_type
+    element = column.declaration.rstrip("[]")
     if own.kind != "list":
         return {"money": _parse_money, "inet": _add_prefix_length}.get(element) or _choose_decoder(own)
     while own.kind == "list":

@@ -18,7 +18,8 @@ class _Recorder(asyncio.Protocol):
     """Passes everything on to the driver's protocol, and keeps the bytes that arrive."""
 
     def __init__(self, driver: asyncio.Protocol, received: bytearray) -> None:
-        self._driver, self._received = driver, received
+        self._driver = driver
+        self._received = received
 
     def data_received(self, data: bytes) -> None:
         self._received += data

@@ -58,7 +58,8 @@ class RabbitConnection:
 
             url = URL(self._options.url)
             port = url.port or SYSTEM.ports[url.scheme]
-            host, route = url.raw_host or "", get_route(self._network)
+            host = url.raw_host or ""
+            route = get_route(self._network)
             if route.tls is not None and url.scheme == "amqp":
                 raise build_plain_scheme_error("amqp")
             address = host if route.tunnel else await resolve_host(self._network, host, port)
@@ -72,7 +73,9 @@ class RabbitConnection:
         return self._channel
 
     async def close(self) -> None:
-        connection, self._connection, self._channel = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self._channel = None
         if connection is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESPONSE_TIMEOUT):

@@ -37,7 +37,8 @@ MessageProperty = Literal[
 ]
 MAX_UNACKED_BYTES = 16_000_000
 """Bytes of messages that the server may send before they are acknowledged."""
-INITIAL_PREFETCH, MAX_PREFETCH = 100, 10_000
+INITIAL_PREFETCH = 100
+MAX_PREFETCH = 10_000
 """The initial and the maximum number of unacknowledged messages. With more, a commit would take long."""
 
 LINGER_SECONDS = 0.02
@@ -141,11 +142,13 @@ class RabbitSource(Source[RabbitSourceOptions]):
             await channel.basic_cancel(self._consumer, timeout=RESPONSE_TIMEOUT)
         await channel.basic_qos(prefetch_count=prefetch, timeout=RESPONSE_TIMEOUT)
         consumer = await channel.basic_consume(self.options.queue, self._arrived.put, timeout=RESPONSE_TIMEOUT)
-        self._consumer, self._prefetch = str(consumer.consumer_tag), prefetch
+        self._consumer = str(consumer.consumer_tag)
+        self._prefetch = prefetch
 
     async def _take_messages(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
         """Return the messages that have arrived, at least one. An empty list ends the run."""
-        limit, idle = self.options.limit, self.options.idle_timeout
+        limit = self.options.limit
+        idle = self.options.idle_timeout
         max_records = context.batch_records if limit is None else min(context.batch_records, limit - count)
         if max_records <= 0:
             return []

@@ -62,7 +62,8 @@ class RedisConnection:
             from redis.asyncio import Redis
 
             parts = urlsplit(self._options.url)
-            host, route = parts.hostname or "", get_route(self._network)
+            host = parts.hostname or ""
+            route = get_route(self._network)
             address = host if route.tunnel else await resolve_host(self._network, host, parts.port or DEFAULT_PORT)
             self._redis = Redis.from_url(
                 self._options.url,
@@ -85,7 +86,8 @@ class RedisConnection:
             raise _translate_error(error, self._options) from error
 
     async def close(self) -> None:
-        redis, self._redis = self._redis, None
+        redis = self._redis
+        self._redis = None
         if redis is not None:
             await redis.aclose()
 
@@ -123,7 +125,8 @@ class CancellationWatch:
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._task, self._before = task, task.cancelling()
+        self._task = task
+        self._before = task.cancelling()
 
     def raise_if_cancelled(self) -> None:
         if self._task.cancelling() > self._before:

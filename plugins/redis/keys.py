@@ -44,7 +44,8 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield a batch for each page. It may have no records: Redis applies the pattern after it fetches a page."""
-        position, count = context.resume, min(FIRST_PAGE_KEYS, context.batch_records)
+        position = context.resume
+        count = min(FIRST_PAGE_KEYS, context.batch_records)
         async with self._connection as redis:
             while position != END_POSITION:
                 cursor, keys = await redis.scan(int(position or 0), match=self.options.keys, count=count)

@@ -66,13 +66,16 @@ class RedisList(RedisBaseSource[RedisListOptions]):
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield elements until the list has been idle for a while."""
-        options, clock = self.options, asyncio.get_running_loop().time
-        position, start_count = context.resume, int(str(context.resume or 0).partition(".")[0])
+        options = self.options
+        clock = asyncio.get_running_loop().time
+        position = context.resume
+        start_count = int(str(context.resume or 0).partition(".")[0])
         cancellation = CancellationWatch()
         async with self._connection as redis:
             await self._register_reader(redis, context.request.task)
             count = self._stored = start_count
-            last_item_at, max_records = clock(), context.batch_records
+            last_item_at = clock()
+            max_records = context.batch_records
             while clock() - last_item_at < to_idle_seconds(options.idle_timeout):
                 bodies = await self._take_elements(redis, max_records)
                 if not bodies:
@@ -90,7 +93,8 @@ class RedisList(RedisBaseSource[RedisListOptions]):
                     bytes=size,
                     rejected=[item for item in items if isinstance(item, Rejected)],
                 )
-                position, last_item_at = end, clock()
+                position = end
+                last_item_at = clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(bodies) // (size + 1)))
 
     async def acknowledge(self, position: Position) -> None:
@@ -122,7 +126,8 @@ class RedisList(RedisBaseSource[RedisListOptions]):
 
     async def _requeue_elements(self, redis: Client, reader: str) -> None:
         """Return the elements to the end from which they came, in their order."""
-        taken, side = self._get_processing_key(reader), self.options.side.upper()
+        taken = self._get_processing_key(reader)
+        side = self.options.side.upper()
         while left := await redis.llen(taken):
             async with redis.pipeline() as pipeline:
                 for _ in range(min(left, MOVE_BATCH_SIZE)):
@@ -132,7 +137,9 @@ class RedisList(RedisBaseSource[RedisListOptions]):
 
     async def _take_elements(self, redis: Client, max_records: int) -> list[bytes]:
         """Return the next elements, or an empty list if none arrived within a second."""
-        key, taken, side = self.options.key, self._get_processing_key(self._reader), self.options.side.upper()
+        key = self.options.key
+        taken = self._get_processing_key(self._reader)
+        side = self.options.side.upper()
         moved: Any = await redis.register_script(_MOVE_SCRIPT)(
             [key, taken], [f"{side[0]}POP", min(max_records, MOVE_BATCH_SIZE)]
         )

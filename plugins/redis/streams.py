@@ -63,9 +63,11 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield entries until the stream has been idle for a while."""
-        options, since = self.options, context.request.since
+        options = self.options
+        since = context.request.since
         checkpoint = context.resume or (since.value if since is not None else None)
-        clock, position = asyncio.get_running_loop().time, context.resume
+        clock = asyncio.get_running_loop().time
+        position = context.resume
         cancellation = CancellationWatch()
         async with self._connection as redis:
             last, count = await self._read_stream_info(redis)
@@ -82,7 +84,8 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
                 current = current._replace(number=max(removed, current.number))
                 yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
                 position = list(current)
-            last_entry_at, max_records = clock(), context.batch_records
+            last_entry_at = clock()
+            max_records = context.batch_records
             while clock() - last_entry_at < to_idle_seconds(options.idle_timeout):
                 records, current, missed = await self._read_entries(redis, current, max_records)
                 if not (records or missed):
@@ -90,7 +93,8 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
                     continue
                 size = len(msgspec.json.encode(records))
                 yield Batch(options.stream, records, position, list(current), size, dropped=missed)
-                position, last_entry_at = list(current), clock()
+                position = list(current)
+                last_entry_at = clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
 
     async def _read_entries(

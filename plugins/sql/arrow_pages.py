@@ -106,7 +106,8 @@ def _convert_column(values: pa.ChunkedArray, column: Column) -> pa.Array | pa.Ch
         return values
     if (own.kind == "boolean" or not column.inferred) and (parsed := _parse_column(values, own, target)) is not None:
         return parsed
-    decode, convert = column.to_json or _keep_value, build_converter(own, _require_plain_value)
+    decode = column.to_json or _keep_value
+    convert = build_converter(own, _require_plain_value)
     return arrow.build_array([None if value is None else convert(decode(value)) for value in values.to_pylist()], own)
 
 

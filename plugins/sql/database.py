@@ -544,7 +544,9 @@ class Database(abc.ABC):
     ) -> None:
         """Set some columns of the rows with these keys. All values are from `encode_column`."""
         for identity, row in zip(keys, rows, strict=True):
-            where, assignments, values = match_keys(self, key, [identity], self.bind_encoded), [], []
+            where = match_keys(self, key, [identity], self.bind_encoded)
+            assignments = []
+            values = []
             for column, value in zip(columns, row, strict=True):
                 placeholder, *parameters = ("NULL",) if value is None else self.bind_encoded(column, value)
                 assignments.append(f"{column.quoted} = {placeholder}")

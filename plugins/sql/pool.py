@@ -41,7 +41,8 @@ class ConnectionPool:
     """`connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once."""
 
     def __init__(self, connect: Callable[[], Awaitable[Database]], label: str, *, bounded: bool) -> None:
-        self._connect, self._label = connect, label
+        self._connect = connect
+        self._label = label
         self._places = asyncio.Semaphore(MAX_CONNECTIONS) if bounded else None
         self._idle: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()

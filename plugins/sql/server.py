@@ -78,7 +78,8 @@ class ServerDatabase(Database):
                 await self._close_connection()
         finally:
             self._return_connection()
-            pool, self._pool = self._pool, None
+            pool = self._pool
+            self._pool = None
             if pool is not None:
                 pool.remove_user()
 
@@ -105,7 +106,8 @@ class ServerDatabase(Database):
                 raise Retryable(f"{self.label}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
             raise self._explain_handshake_error(error) or self._translate_error(error) from error
         else:
-            self._interrupted, self._has_answered = False, True
+            self._interrupted = False
+            self._has_answered = True
         finally:
             self._return_between_transactions()
 
@@ -136,7 +138,8 @@ class ServerDatabase(Database):
             self._return_connection()
 
     def _return_connection(self) -> None:
-        borrowed, self._borrowed = self._borrowed, None
+        borrowed = self._borrowed
+        self._borrowed = None
         if self._pool is not None and borrowed is not None:
             cast("ServerDatabase", borrowed.db)._take_connection(self)  # noqa: SLF001 -- of the same class
             self._pool.release(borrowed)

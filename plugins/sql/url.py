@@ -251,7 +251,8 @@ def create_tls_context(settings: ConnectionSettings) -> ssl.SSLContext:
     context.name = settings.url.host
     files = settings.route.tls or TlsFiles()
     if settings.tls != "verify":
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     elif files.ca and settings.url.is_chain_enough:
         context.check_hostname = False
     load_tls_files(context, files)
@@ -260,12 +261,14 @@ def create_tls_context(settings: ConnectionSettings) -> ssl.SSLContext:
 
 def build_unreachable_error(settings: ConnectionSettings, error: BaseException) -> CollectError:
     """Build the error for a server that does not answer, or does not meet the `tls` setting."""
-    url, tls = settings.url, settings.tls
+    url = settings.url
+    tls = settings.tls
     where = url.server
     if (untrusted := explain_certificate_error(where, error, _UNTRUSTED_REMEDY)) is not None:
         return untrusted
     if "SSL" in str(error) and tls in ("on", "verify"):
-        reason, remedy = "it does not encrypt connections", f'the task asks for it with tls = "{tls}", or in its URL'
+        reason = "it does not encrypt connections"
+        remedy = f'the task asks for it with tls = "{tls}", or in its URL'
     else:
         reason = (isinstance(error, OSError) and describe_os_error(error)) or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"

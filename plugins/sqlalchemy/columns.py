@@ -86,14 +86,16 @@ def get_system(dialect: sa.Dialect) -> str:
 
 def describe_column(column: sa.Column[Any], system: str) -> Field:
     """Return the field of a reflected column. A type that we do not know is text."""
-    native, name = column.type, type(column.type).__name__
+    native = column.type
+    name = type(column.type).__name__
     own = Type(next((kind for classes, kind in _KINDS if isinstance(native, classes)), "text"))
     if name.endswith("INT128") or (system == "oracle" and own == types.INT64):
         own = types.DECIMAL
     elif isinstance(native, sa.Numeric) and system == "sqlite":  # it does not enforce the declared digits
         own = own if own == types.FLOAT64 else types.DECIMAL
     elif isinstance(native, sa.Numeric) and own != types.FLOAT64:
-        precision, scale = native.precision, native.scale
+        precision = native.precision
+        scale = native.scale
         is_bounded = precision and scale is not None and 0 <= scale <= precision
         if is_bounded and system == "firebird":  # it checks only that the digits fit into 16, 32 or 64 bits
             precision = next((digits for digits in (10, 19) if (precision or 0) < digits), 39)
@@ -120,8 +122,10 @@ def choose_field(field: Field, system: str) -> Field:
 
 def declare_column(field: Field, key: Sequence[str], dialect: sa.Dialect) -> str:
     """Return the SQL type of a column from `choose_field`."""
-    system, own = get_system(dialect), field.type
-    known, kind = _DECLARATIONS.get(system, {}), {"float32": "float64"}.get(own.kind, own.kind)
+    system = get_system(dialect)
+    own = field.type
+    known = _DECLARATIONS.get(system, {})
+    kind = {"float32": "float64"}.get(own.kind, own.kind)
     is_firebirds = system == "firebird" and field.native is not None
     digits = min(own.precision or 99, 18 if is_firebirds and own.precision == 19 else 99)
     if kind == "decimal" and digits <= _MAX_DIGITS.get(system, 38):
@@ -158,7 +162,8 @@ def find_resolution(column: Field) -> int:
 
 def may_lose_digits(column: sa.Column[Any], dialect: sa.Dialect) -> bool:
     """Check whether a column may hold times that are finer than the microseconds of Python."""
-    system, name = get_system(dialect), type(column.type).__name__
+    system = get_system(dialect)
+    name = type(column.type).__name__
     is_coarse = system in ("firebird", "mariadb", "mysql", "postgresql") or (system, name) in _COARSE_TIMES
     digits = getattr(column.type, "precision", None)
     return isinstance(column.type, sa.DateTime | sa.Time) and not is_coarse and (digits is None or digits > 6)

@@ -122,14 +122,16 @@ class DriverConnection:
 
     async def close(self) -> None:
         """Close the connection. A statement that hangs is left to end by itself."""
-        thread, self._thread = self._thread, None
+        thread = self._thread
+        self._thread = None
         if thread is not None:
             closed = asyncio.wrap_future(thread.submit(self._disconnect))
             thread.shutdown(wait=False)
             await asyncio.wait([closed], timeout=5)
 
     def _disconnect(self) -> None:
-        db, self._db = self._db, None
+        db = self._db
+        self._db = None
         with contextlib.suppress(Exception):  # the server rolls back a connection that is lost
             if db is not None:
                 db.close()
@@ -157,7 +159,8 @@ class DriverConnection:
         return self._db
 
     async def _check_url(self) -> "sa.URL":
-        url, network = await self._call(_parse_url, self._options), self._context.network
+        url = await self._call(_parse_url, self._options)
+        network = self._context.network
         if (route := get_route(network)).tunnel or route.tls:
             remedy = "remove them from the connection, and configure the driver instead"
             raise Permanent(f"the plugin sqlalchemy has no SSH tunnels or TLS files; {remedy}", code="options")

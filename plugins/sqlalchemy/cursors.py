@@ -43,7 +43,10 @@ class TableCursor:
     """The cursor column of one table."""
 
     def __init__(self, db: sa.Connection, table: sa.Table, schema: Schema, since: Since) -> None:
-        self._db, self._table, self._schema, self._since = db, table, schema, since
+        self._db = db
+        self._table = table
+        self._schema = schema
+        self._since = since
         self._fields = schema.index_fields()
         usable = [name for name, field in self._fields.items() if field.type.kind in _CURSOR_KINDS]
         if since.field not in usable:
@@ -51,16 +54,19 @@ class TableCursor:
             near = find_nearest_name(since.field, usable)
             hint = f"; did you mean {near}?" if near else ""
             raise Permanent(f"{problem}; it has: {', '.join(usable) or 'none'}{hint}", code="field")
-        self._column, self._type = table.c[since.field], self._fields[since.field].type
+        self._column = table.c[since.field]
+        self._type = self._fields[since.field].type
 
     def plan_window(self, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
         """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
         top = self._db.scalar(sa.select(sa.func.max(self._column)).where(~self._select_unusable(max_time)))
-        top, since = to_json_value(build_loader(self._type)(top)), self._since
+        top = to_json_value(build_loader(self._type)(top))
+        since = self._since
         if since.keyed:
             return msgspec.to_builtins(_Window(top, max_time)), BoundaryPlan(BoundaryState(), [])
         bound = ordering.pick_higher(top, since.value) if since.lag or top is None else top
-        rows, identify = BoundaryRows(since, bound, last), self._build_identifier()
+        rows = BoundaryRows(since, bound, last)
+        identify = self._build_identifier()
         ranges = (self._select_range(group.first_value, group.value) for group in rows.groups)
         names = {since.field, *(self._schema.key or self._fields)}
         schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
@@ -77,7 +83,8 @@ class TableCursor:
         return msgspec.to_builtins(window), plan
 
     def select_candidates(self, end: Position) -> sa.ColumnElement[bool]:
-        window, low = msgspec.convert(end, _Window), self._since.value
+        window = msgspec.convert(end, _Window)
+        low = self._since.value
         ranges = [
             self._select_range(group.first_value, group.value) for group in window.groups if group.value is not None
         ]
@@ -85,7 +92,9 @@ class TableCursor:
 
     def filter_records(self, records: Iterator[Record], end: Position) -> Iterator[Record]:
         """If the sinks have keys, rows above the upper bound are collected now and again with the next run."""
-        window, since, identify = msgspec.convert(end, _Window), self._since, self._build_identifier()
+        window = msgspec.convert(end, _Window)
+        since = self._since
+        identify = self._build_identifier()
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         is_past_end = ordering.build_cursor_filter(window.until, inclusive=window.below)
         tests = [
@@ -119,7 +128,8 @@ class TableCursor:
 
     def _build_identifier(self) -> Callable[[Record], Position]:
         """Return a function for the key of a row. Without one, equal rows are numbered."""
-        key, counts = [self._fields[name] for name in self._schema.key], Counter[str]()
+        key = [self._fields[name] for name in self._schema.key]
+        counts = Counter[str]()
 
         def identify_row(record: Record) -> Position:
             if len(key) == 1 and key[0].type.kind == "int64":
@@ -142,7 +152,8 @@ class TableCursor:
         return above if high is None else above & (self._column <= self._bind_value(ordering.move_back(high, -1)))
 
     def _bind_value(self, value: Any) -> Any:
-        own, key = self._type, ordering.to_sort_key(value)
+        own = self._type
+        key = ordering.to_sort_key(value)
         try:
             if key is not None and key[0] == ordering.NUMBER and own.kind == "int64":
                 return sa.literal(max(-(2**63), min(math.floor(key[1]), 2**63 - 1)), sa.BigInteger())

@@ -54,13 +54,15 @@ def describe_table(db: sa.Connection, table: sa.Table) -> Schema:
 
 def split_records(records: Iterator[Record], count: int, max_bytes: int) -> Iterator[tuple[list[Record], int]]:
     """Yield lists of records, and about how many bytes each has."""
-    rows, size = [], 0
+    rows = []
+    size = 0
     for record in records:
         rows.append(record)
         size += sum(len(value) if isinstance(value, str | bytes) else 8 for value in record.values())
         if len(rows) >= count or size >= max_bytes:
             yield rows, size
-            rows, size = [], 0
+            rows = []
+            size = 0
     if rows:
         yield rows, size
 
@@ -83,7 +85,10 @@ class TableReader:
             near = find_nearest_name(name, known)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'no tables'}"
             raise Permanent(f"the database has no table {name!r}; {hint}", code="source-missing")
-        self._db, self._context, self._table, self._name = db, context, table, name
+        self._db = db
+        self._context = context
+        self._table = table
+        self._name = name
         self.schema = describe_table(db, table)
         self._fields = self.schema.index_fields()
 
@@ -105,7 +110,8 @@ class TableReader:
         return bool(self.schema.key) and all(self._fields[name].type.kind in kinds for name in self.schema.key)
 
     def _select_shard(self, context: CollectContext) -> sa.Select[Any]:
-        key, since = [*self._table.primary_key], context.request.since
+        key = [*self._table.primary_key]
+        since = context.request.since
         query = sa.select(self._table).order_by(*key)
         if since is not None:
             query = query.where(self.open_cursor(since).select_candidates(context.shard.end))
@@ -119,8 +125,11 @@ class TableReader:
         return query
 
     def read_batches(self, context: CollectContext) -> Generator[Batch, None, None]:
-        position, checksum, is_keyed = context.resume, hashlib.blake2b(digest_size=16), self._has_exact_key()
-        count, since = (position or {}).get("rows", 0), context.request.since
+        position = context.resume
+        checksum = hashlib.blake2b(digest_size=16)
+        is_keyed = self._has_exact_key()
+        count = (position or {}).get("rows", 0)
+        since = context.request.since
         cursor = since and self.open_cursor(since)
         self._warn_of_lost_digits()
         with contextlib.closing(select_records(self._db, self._select_shard(context), self.schema)) as selected:
@@ -130,7 +139,8 @@ class TableReader:
             if count and position["checksum"] != checksum.hexdigest():
                 raise self._build_change_error()
             for rows, size in split_records(records, context.batch_records, context.batch_bytes):
-                start, count = position, count + len(rows)
+                start = position
+                count = count + len(rows)
                 if is_keyed:
                     key = sorted(self.schema.key)
                     position = {"after": {name: dump_value(rows[-1][name], self._fields[name].type) for name in key}}

@@ -88,7 +88,8 @@ class SqlAlchemySink(Sink[SqlAlchemySinkOptions], Verifiable, Repairable):
         if self._shard.version_field and self._shard.mode == "upsert":
             await self._refuse_outdated_records(batch)
         await self._run(lambda writer: writer.add_batch(batch))
-        self._records, self._bytes = self._records + len(batch.records), self._bytes + batch.bytes
+        self._records = self._records + len(batch.records)
+        self._bytes = self._bytes + batch.bytes
 
     async def _refuse_outdated_records(self, batch: Batch) -> None:
         copy = CopyContext(task=self._shard.task, stream=batch.stream, key=self._shard.key, mode="upsert")

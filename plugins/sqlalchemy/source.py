@@ -79,7 +79,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions]):
         columns = hash_columns([*table.schema.index_fields()])
         if (since := request.since) is None:
             return [ShardPlan(key="0", restarts=True, columns=columns)]
-        name, max_time = self.options.table or request.stream, find_future_limit(self.context.clock())
+        name = self.options.table or request.stream
+        max_time = find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(name, ()), BoundaryState)
 
         def plan_window(db: "sa.Connection") -> tuple[Any, BoundaryPlan]:

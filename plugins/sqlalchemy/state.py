@@ -101,7 +101,8 @@ class TargetStore:
     """The state and the chunks for one value of the option `table`."""
 
     def __init__(self, db: sa.Connection, schema: str | None, table: str, site: str = "") -> None:
-        self.db, self.schema = db, schema
+        self.db = db
+        self.schema = schema
         self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
         self._positions, self._chunks = define_tables(schema)
         self._is_own = self._positions.c.target == self.target
@@ -123,12 +124,14 @@ class TargetStore:
             state = msgspec.json.decode(content, type=TargetState)
         if self._site_target:
             content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_site))
-            self._other_tasks, state.tasks = state.tasks, msgspec.json.decode(content or "{}", type=dict[str, Task])
+            self._other_tasks = state.tasks
+            state.tasks = msgspec.json.decode(content or "{}", type=dict[str, Task])
         return state
 
     def _write_state(self, state: TargetState) -> None:
         if self._site_target:
-            content, state.tasks = msgspec.json.encode(state.tasks), self._other_tasks
+            content = msgspec.json.encode(state.tasks)
+            state.tasks = self._other_tasks
             if not self.db.execute(self._positions.update().where(self._is_site).values(content=content)).rowcount:
                 self.db.execute(self._positions.insert().values(target=self._site_target, commits=0, content=content))
         self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
@@ -138,7 +141,8 @@ class TargetStore:
         while True:
             self._lock_state()
             state = self.read_state()
-            before, results = state.list_chunks(), []
+            before = state.list_chunks()
+            results = []
             with contextlib.suppress(CommitFirst):
                 results.append(change(state))
             for number in before - state.list_chunks():

@@ -67,7 +67,11 @@ class DestinationTable:
     """One table, as a transaction sees it. `schema` has its columns, with the types of the values in them."""
 
     def __init__(self, store: TargetStore, context: PluginContext, state: TargetState, name: str) -> None:
-        self._store, self._db, self._context, self._state, self.name = store, store.db, context, state, name
+        self._store = store
+        self._db = store.db
+        self._context = context
+        self._state = state
+        self.name = name
         self.own = state.tables.setdefault(name.lower(), TableState())
         self.table = reflect_table(store.db, store.schema, name)
         self.stored = Schema() if self.table is None else describe_table(store.db, self.table)
@@ -133,14 +137,17 @@ class DestinationTable:
 
     def prepare_columns(self, fields: Sequence[Field], key: Sequence[str], *, starts_over: bool = False) -> None:
         """Raise CommitFirst until the table has the columns. `starts_over`: its rows and its types need not be kept."""
-        own, columns = self.own, merge_columns((), fields)
+        own = self.own
+        columns = merge_columns((), fields)
         if not columns and (not own.columns if own.step else self.table is None):
             return  # also if another writer has begun to create the table: only it knows the columns
         if own.step:
             self._continue_creation(columns, key)
         elif self.table is None:
             self._refuse_twin()
-            own.step, own.is_made, own.owner = "create", True, own.owner if self._context.site else ""
+            own.owner = own.owner if self._context.site else ""
+            own.step = "create"
+            own.is_made = True
         else:
             starts_over = starts_over and own.is_made and bool(fields) and not self._context.site
             foreign = {name.lower() for name in self.foreign if not starts_over}
@@ -187,7 +194,8 @@ class DestinationTable:
         return bool(missing)
 
     def _save_rows(self, wanted: TableState, *, starts_over: bool) -> None:
-        table, own = self._require_table(), self.own
+        table = self._require_table()
+        own = self.own
         if not starts_over and self.has_foreign_rules:
             changed = ", ".join(
                 f"{column.name} to {column.type}" for column in wanted.columns if column not in own.columns
@@ -203,17 +211,21 @@ class DestinationTable:
             chunk = build_chunk(self.schema.fields, zip(*map(dict.values, rows), strict=True))
             self._load_columns(chunk, wanted.columns)  # raises if a value would change
             own.saved.append(self._store.add_chunk(self._state, chunk))
-        own.columns, own.key, own.step = wanted.columns, wanted.key, "create"
+        own.columns = wanted.columns
+        own.key = wanted.key
+        own.step = "create"
         self._context.warn(f"table {self.name!r} was created again with new columns; restore its grants and triggers")
 
     def _continue_creation(self, fields: list[Field], key: Sequence[str]) -> None:
         own = self.own
         if own.step == "restore":
             self.write_chunks(self._store.read_chunks(own.saved), ())
-            own.step, own.saved = "", []
+            own.step = ""
+            own.saved = []
             return
         if fields and not own.saved:  # the database may have refused the columns of an earlier attempt
-            own.columns, own.key = fields, [*key]
+            own.columns = fields
+            own.key = [*key]
         self._create_table(self.name, own)
         own.step = "restore" if own.saved else ""
 
@@ -300,8 +312,10 @@ class DestinationTable:
 
     def select_keys(self, key: Sequence[str], keys: Sequence[Sequence[Any]]) -> list[sa.ColumnElement[bool]]:
         """Return a condition for each statement that looks up these keys, which are in their JSON form."""
-        fields, rows = {field.name.lower(): field for field in self.schema.fields}, list[list[Any]]()
-        names, step = [name.lower() for name in key], _MAX_PARAMETERS // len(key)
+        fields = {field.name.lower(): field for field in self.schema.fields}
+        rows = list[list[Any]]()
+        names = [name.lower() for name in key]
+        step = _MAX_PARAMETERS // len(key)
         for values in {repr(values): values for values in keys}.values():
             with contextlib.suppress(KeyError, ValueError):  # no row can have such a key
                 loaded = [build_loader(fields[name].type)(value) for name, value in zip(names, values, strict=True)]
@@ -315,9 +329,11 @@ class DestinationTable:
 
     def _load_columns(self, chunk: Chunk, columns: Sequence[Field]) -> dict[str, list[Any]]:
         """Return the values of a chunk in the Python form of the columns, by their names in lower case."""
-        wanted, loaded = {field.name.lower(): field.type for field in columns}, {}
+        wanted = {field.name.lower(): field.type for field in columns}
+        loaded = {}
         for field, texts in zip(chunk.fields, zip(*chunk.rows, strict=True), strict=True):
-            values, own = [*map(build_loader(field.type), texts)], wanted[field.name.lower()]
+            values = [*map(build_loader(field.type), texts)]
+            own = wanted[field.name.lower()]
             convert: Callable[[Any], Any] | None = None if own == field.type else build_converter(own)
             try:
                 loaded[field.name.lower()] = [
@@ -339,7 +355,9 @@ class DestinationTable:
         """
         table = self._require_table()
         last = {tuple(row[column.key] for column in key): None if n in deleted else row for n, row in enumerate(rows)}
-        stored, keys, step = set[tuple[Any, ...]](), [*last], _MAX_PARAMETERS // len(key)
+        stored = set[tuple[Any, ...]]()
+        keys = [*last]
+        step = _MAX_PARAMETERS // len(key)
         for start in range(0, len(keys), step):
             stored |= {
                 *map(tuple, self._db.execute(sa.select(*key).where(match_keys(key, keys[start : start + step]))))

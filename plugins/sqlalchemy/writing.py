@@ -57,8 +57,10 @@ class _Write(NamedTuple):
     records: Sequence[Record] = ()
 
     def drop_rows(self, dropped: Container[int]) -> "_Write":
-        kept, deleted = [index for index in range(len(self.records)) if index not in dropped], {*self.chunk.deleted}
-        rows, records = [self.chunk.rows[index] for index in kept], [self.records[index] for index in kept]
+        kept = [index for index in range(len(self.records)) if index not in dropped]
+        deleted = {*self.chunk.deleted}
+        rows = [self.chunk.rows[index] for index in kept]
+        records = [self.records[index] for index in kept]
         chunk = Chunk(self.chunk.fields, rows, [new for new, old in enumerate(kept) if old in deleted])
         return self._replace(chunk=chunk, records=records)
 
@@ -67,7 +69,9 @@ class Writer:
     """The work of one sink."""
 
     def __init__(self, db: sa.Connection, context: PluginContext) -> None:
-        self._context, self._options, self._system = context, context.options, columns.get_system(db.dialect)
+        self._context = context
+        self._options = context.options
+        self._system = columns.get_system(db.dialect)
         self._store = TargetStore(db, self._options.schema, self._options.table, context.site)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
@@ -108,7 +112,8 @@ class Writer:
             self._writes.append(self.convert_batch(batch))
 
     def convert_batch(self, batch: Batch) -> _Write:
-        step, name = (batch.change if self._is_mirror else None) or ChangeStep(), self.name_table(batch.stream)
+        step = (batch.change if self._is_mirror else None) or ChangeStep()
+        name = self.name_table(batch.stream)
         key = self._shard.key if self._shard.mode == "upsert" else ()
         key = batch.schema.key if self._is_mirror else key
         if self._is_mirror and not key:
@@ -143,7 +148,8 @@ class Writer:
     def _get_evolution(self, name: str, load: str, key: Sequence[str]) -> tuple[SchemaEvolution, set[str]]:
         if (name, load) not in self._evolutions:
             state = self._store.read_state()
-            task, table = state.get_task(self._shard.task), self.open_table(state, name)
+            task = state.get_task(self._shard.task)
+            table = self.open_table(state, name)
             run = task.runs.get(self._shard.run, self._run)
             if load or (run.is_staged and self._shard.replaces):
                 self._require_ownership(table, self._shard.task)
@@ -173,7 +179,8 @@ class Writer:
         raise ValueError("the database has no such value")
 
     def _check_names(self, table: str, fields: Sequence[str]) -> None:
-        limit, remedy = self._store.db.dialect.max_identifier_length, "rename it with the transform `fields`"
+        limit = self._store.db.dialect.max_identifier_length
+        remedy = "rename it with the transform `fields`"
         if len(table.encode()) > limit:
             raise Permanent(f"the name {table!r} has more than {limit} bytes; set a shorter `table`", code="options")
         for name in fields:
@@ -220,7 +227,8 @@ class Writer:
         return reasons
 
     def commit_shard(self, expected: Position, to: Checkpoint) -> None:
-        writes, self._writes = self._writes, []
+        writes = self._writes
+        self._writes = []
         commit = functools.partial(self._commit_writes, writes, expected, to)
         try:
             self._store.change_state(commit)
@@ -241,12 +249,15 @@ class Writer:
         unchecked |= {name for name in hidden if self._run.starts_over and tables[name].own.is_made and not site}
         if unchecked == tables.keys():
             return
-        kept, errors, trial = list[_Write](), list[RecordError](), self._store.db.begin_nested()
+        kept = list[_Write]()
+        errors = list[RecordError]()
+        trial = self._store.db.begin_nested()
         replaces = self._shard.replaces and (self._shard.mode != "upsert" or self._options.on_delete == "delete")
         for name in hidden - unchecked if replaces or self._is_mirror else ():
             tables[name].delete_all()
         for write in writes:
-            table, is_checked = tables[write.table], write.table not in unchecked
+            table = tables[write.table]
+            is_checked = write.table not in unchecked
             if is_checked and write.step.action == "truncate":
                 table.delete_all()
             reasons = table.find_refusals(write.chunk, write.key) if is_checked else {}
@@ -315,11 +326,13 @@ class Writer:
             own = [write for write in visible if write.table == name]
             if self._context.site:
                 table.admit_site(self._shard.task)
-            fields, key = list[Field](), next((write.key for write in own if write.key), ())
+            fields = list[Field]()
+            key = next((write.key for write in own if write.key), ())
             if swap := next((write for write in own if write.step.action == "swap"), None):
                 self._require_ownership(table, self._shard.task)
                 staged = self._get_load(state.get_task(self._shard.task), name, swap.step.load)
-                fields, key = staged.columns, staged.key
+                fields = staged.columns
+                key = staged.key
             fields = functools.reduce(merge_columns, (write.fields for write in own), fields)
             table.prepare_columns(fields, key, starts_over=swap is not None)
             is_change = self._is_mirror and not any(write.step.action or write.step.load for write in own)
@@ -404,7 +417,8 @@ class Writer:
         return self._store.read_state().get_task(task).history
 
     def read_content(self, task: str) -> SinkContent:
-        table, history = self.open_table(), self.read_history(task)
+        table = self.open_table()
+        history = self.read_history(task)
         return SinkContent(history=history, has_records=table.count_rows(1) > 0, is_foreign=table.is_foreign(task))
 
     def write_identity(self, task: str, identity: str) -> None:
@@ -423,7 +437,8 @@ class Writer:
 
     def verify_published(self, task: str, *, accept: bool) -> str:
         def list_losses(state: TargetState) -> list[str]:
-            losses, min_rows = [], state.get_task(task).min_rows
+            losses = []
+            min_rows = state.get_task(task).min_rows
             for name, expected in min_rows.items():
                 table = self.open_table(state, name)
                 if not table.own.step and (rows := table.count_rows(MAX_VERIFIED_ROWS)) < min(
@@ -468,7 +483,8 @@ class Writer:
             raise Permanent(f"table {name!r} refuses a row of the repair: {refused}", code="not-repairable") from None
 
         def repair_rows(state: TargetState) -> bool:
-            table, task = self.open_table(state, name), state.get_task(copy.task)
+            table = self.open_table(state, name)
+            task = state.get_task(copy.task)
             table.prepare_columns(write.fields, copy.key)
             if digest_rows(self.read_copy(copy, repair.selection)) != repair.digest:
                 return False

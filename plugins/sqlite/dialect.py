@@ -79,7 +79,8 @@ _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 
 _HEAD = r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
 """The names and comments before the first bracket of a CREATE statement."""
-_CREATE_TABLE, _CREATE_UNIQUE = re.compile(f"CREATE TABLE {_HEAD}"), re.compile(f"CREATE UNIQUE INDEX {_HEAD}")
+_CREATE_TABLE = re.compile(f"CREATE TABLE {_HEAD}")
+_CREATE_UNIQUE = re.compile(f"CREATE UNIQUE INDEX {_HEAD}")
 _QUOTED = r'"(?:[^"]|"")*"'
 _COLUMN = re.compile(rf'({_QUOTED})[^,()"]*(\([\d, ]*\)[^,()"]*)?')
 _PRIMARY_KEY = re.compile(rf", PRIMARY KEY \({_QUOTED}(, {_QUOTED})*\)(?=\)$)")
@@ -106,7 +107,9 @@ class Sqlite(Database):
 
     def __init__(self, file: Path, label: str, timeout: float, *, writes: bool = False) -> None:
         self.label = label
-        self._file, self._timeout, self._writes = file, timeout, writes
+        self._file = file
+        self._timeout = timeout
+        self._writes = writes
         self._mutex = threading.Lock()  # a cancelled statement takes a moment to end in its thread
         self._deadline = math.inf
         self._db: sqlite3.Connection | None = None
@@ -124,7 +127,8 @@ class Sqlite(Database):
 
     def build_sort_key(self, column: Column) -> SortKey:
         """Read each value with a prefix, because it has a type of its own that its JSON form does not show."""
-        key, name = super().build_sort_key(column), column.quoted
+        key = super().build_sort_key(column)
+        name = column.quoted
         if column.key_type == ROWID:
             return msgspec.structs.replace(key, nullable=False)
         select = (
@@ -134,7 +138,8 @@ class Sqlite(Database):
         return msgspec.structs.replace(key, select=select, decode=_decode_key, bind=_bind_key, untyped=True)
 
     def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:
-        own, count = column.value_type.kind, functools.partial(count_changed, column.name)
+        own = column.value_type.kind
+        count = functools.partial(count_changed, column.name)
         decoders = {
             "json": functools.partial(_decode_json, count, typed),
             "binary": functools.partial(_decode_blob, count),
@@ -295,7 +300,8 @@ class Sqlite(Database):
             f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql NOT NULL ORDER BY type <> 'table'"
         )
         definition, *attached = (sql for (sql,) in await self.fetch_rows(statement, name))
-        target, generated = self.quote_name(name), (await self.read_write_rules(schema, name)).generated
+        target = self.quote_name(name)
+        generated = (await self.read_write_rules(schema, name)).generated
         listed = self.quote_columns(column for column in table.columns if column not in generated)
         await self.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
         statements = [
@@ -474,7 +480,8 @@ class Sqlite(Database):
             raise self._translate_error(error) from error
 
     def _translate_error(self, error: Exception) -> CollectError:
-        text, code = f"{self.label}: {error}", getattr(error, "sqlite_errorname", "")
+        text = f"{self.label}: {error}"
+        code = getattr(error, "sqlite_errorname", "")
         if code == "SQLITE_READONLY_DBMOVED":
             text = f"{self.label}: records that this run committed are missing: the file was deleted"
             return Retryable(text, code="sink-lost")
@@ -497,7 +504,8 @@ class Sqlite(Database):
 
 
 def _declare_column(column: Column, declaration: str, *, nullable: bool) -> Column:
-    value_type, native = sqlite_types.from_native_type(declaration), (sqlite_types.SYSTEM, declaration)
+    value_type = sqlite_types.from_native_type(declaration)
+    native = (sqlite_types.SYSTEM, declaration)
     return msgspec.structs.replace(column, value_type=value_type, native=native, nullable=nullable)
 
 
@@ -617,12 +625,14 @@ def _allow_invalid_text(db: sqlite3.Connection) -> Iterator[None]:
 
 def _fetch_rows_within_size(db: sqlite3.Connection, statement: str, values: Sequence[Any], max_bytes: int) -> RowPage:
     rows: list[Row] = []
-    size, all_plain = 0, True
+    size = 0
+    all_plain = True
     cursor = db.execute(statement, values)
     while size <= max_bytes and (fetched := cursor.fetchmany(FETCH_ROWS)):
         length, is_plain = _inspect_rows(fetched)
         rows += fetched
-        size, all_plain = size + length, all_plain and is_plain
+        size = size + length
+        all_plain = all_plain and is_plain
     return RowPage(rows, truncated=size > max_bytes, has_python_values=not all_plain)
 
 

@@ -60,7 +60,8 @@ class StarterSink(Sink[SinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         """Return how far this shard has been stored."""
-        self._shard, self._generation = (context.task, context.run, context.shard), context.generation
+        self._shard = (context.task, context.run, context.shard)
+        self._generation = context.generation
         return Checkpoint(self._read_position())
 
     async def write(self, batch: Batch) -> None:
@@ -69,7 +70,8 @@ class StarterSink(Sink[SinkOptions]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Store the records, unless another node has worked on the same shard. Its records then win."""
-        records, self._records = self._records, []
+        records = self._records
+        self._records = []
         with self._db:
             self._db.execute("BEGIN IMMEDIATE")
             if (position := self._read_position()) != expected:

@@ -39,6 +39,7 @@ class WriteBuffer:
 
     def take_batches(self) -> list[BufferedBatch]:
         """Remove and return all buffered batches."""
-        batches, self._batches = self._batches, []
+        batches = self._batches
+        self._batches = []
         self._count = self._size = 0
         return batches

@@ -39,7 +39,8 @@ def change_column(column: pa.ChunkedArray, field: Field | None, change: ColumnTr
     indices = None
     if _has_repeated_values(column):
         encoded = column.combine_chunks().dictionary_encode(null_encoding="encode")
-        column, indices = encoded.dictionary, encoded.indices
+        column = encoded.dictionary
+        indices = encoded.indices
     result = build_column(change(list_json_forms(arrow.list_python_values(column), field)), target)
     return result if indices is None else result.take(indices)
 

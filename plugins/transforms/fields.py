@@ -288,7 +288,8 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _build_change(self, name: str) -> ColumnTransform:
         """Build the cast of a field, followed by its mask."""
-        options, steps = self.options, list[ColumnTransform]()
+        options = self.options
+        steps = list[ColumnTransform]()
         if word := options.types.get(name):
             steps.append(build_converter(word, options.formats.get(name), options.null))
         if name in options.mask:
@@ -364,7 +365,8 @@ class FieldsTransform(Transform[FieldsOptions]):
 
         from plugins.transforms import columns
 
-        options, present = self.options, table.column_names
+        options = self.options
+        present = table.column_names
         names, fault = self._names(tuple(present))
         missing = {*self._nested_names, *(condition.field for condition in self._conditions)}.difference(present)
         if fault or not names or any(outer in present for name in missing for outer in iter_outer_names(name, "")):
@@ -374,7 +376,9 @@ class FieldsTransform(Transform[FieldsOptions]):
         output = {new: table[old] for old, new in names}
         for old, new in names:
             if old in self._changes:
-                field, target, cast = declared.get(old), self._get_new_type(old), None
+                field = declared.get(old)
+                target = self._get_new_type(old)
+                cast = None
                 if old not in options.mask and old not in options.formats:
                     cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
                 change = self._choose_change(old, field)
@@ -386,7 +390,9 @@ class FieldsTransform(Transform[FieldsOptions]):
     # ---- rows
 
     def _change_records(self, batch: Batch) -> Batch:
-        options, records, errors = self.options, list(batch.records), dict[int, str]()
+        options = self.options
+        records = list(batch.records)
+        errors = dict[int, str]()
         schema = flatten_schema(batch.schema, options.flatten) if options.flatten else batch.schema
         inputs = (
             self._flatten_records(batch, schema, errors, options.flatten)
@@ -395,13 +401,15 @@ class FieldsTransform(Transform[FieldsOptions]):
         )
         for name in self._nested_names:
             refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
-        declared, seen = schema.index_fields(), inputs.values()
+        declared = schema.index_fields()
+        seen = inputs.values()
         for condition in self._conditions:
             inputs = self._filter_records(inputs, condition, declared, errors)
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         for old in self._changes:
             change = self._choose_change(old, declared.get(old))
-            having, new = [number for number, record in inputs.items() if old in record], options.rename.get(old, old)
+            having = [number for number, record in inputs.items() if old in record]
+            new = options.rename.get(old, old)
             values = list_json_forms([inputs[number][old] for number in having], declared.get(old))
             for number, value in zip(having, change(values), strict=True):
                 if isinstance(value, ValueError):
@@ -431,7 +439,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     def _filter_records(
         self, records: dict[int, Record], condition: Condition, declared: Mapping[str, Field], errors: dict[int, str]
     ) -> dict[int, Record]:
-        name, outer = condition.field, condition.field.partition(".")[0]
+        name = condition.field
+        outer = condition.field.partition(".")[0]
         values = list_json_forms(_list_values(records.values(), name), declared.get(name))
         if outer != name:
             objects = list_json_forms(_list_values(records.values(), outer), declared.get(outer))
@@ -468,7 +477,8 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _map_schema(self, schema: Schema, present: Iterable[str]) -> Schema:
         """Return the schema of the output. `present`: the names in the records, which may be repeated."""
-        options, fields = self.options, schema.index_fields()
+        options = self.options
+        fields = schema.index_fields()
         if not fields.keys() >= options.types.keys():
             # To declare a cast field in its place, the other undeclared fields get a type that sinks infer.
             more = {name: Field(name, NULL, inferred=True) for name in dict.fromkeys(present) if name not in fields}
@@ -485,13 +495,15 @@ class FieldsTransform(Transform[FieldsOptions]):
         return Schema(tuple(output.values()), tuple(names[name] for name in schema.key) if has_key else ())
 
     def _is_key_kept(self, field: Field, names: Mapping[str, str]) -> bool:
-        options, new = self.options, names[field.name]
+        options = self.options
+        new = names[field.name]
         loses_time = options.types.get(field.name) == "date" and field.type.kind in ("datetime", "timestamp")
         is_overwritten = new in options.set or list(names.values()).count(new) > 1
         return not (field.name in options.mask or loses_time or is_overwritten)
 
     def _change_field(self, field: Field, *, is_key: bool) -> Field:
-        options, name = self.options, field.name
+        options = self.options
+        name = field.name
         if name not in self._changes:
             return field
         target = self._get_new_type(name)

@@ -79,7 +79,8 @@ def refuse_nested_name(records: Iterable[Record], name: str, separator: str, *, 
 
     `must_reach`: the name is masked or dropped, so lists and JSON in a text column are refused too.
     """
-    outers, spelled = list(iter_outer_names(name, separator)), name.replace(".", separator or ".")
+    outers = list(iter_outer_names(name, separator))
+    spelled = name.replace(".", separator or ".")
     for record in records:
         if name in record:
             continue

@@ -93,7 +93,8 @@ def compile_condition(text: str) -> Condition:
         return Condition(field, lambda given: (read_key(given) == expected) is equal, word, value, is_equality=True)
     if expected is None:
         raise ValueError(f"{symbol} cannot be used with an empty value")
-    compare, domain = _COMPARISONS[symbol], expected[0]
+    compare = _COMPARISONS[symbol]
+    domain = expected[0]
 
     def matches_value(given: Any) -> bool:
         key = read_key(given)
@@ -208,7 +209,8 @@ def _build_hmac(key: bytes) -> Callable[[str], str]:
     copy_inner, copy_outer = (hashlib.sha256(bytes(byte ^ pad for byte in block)).copy for pad in (0x36, 0x5C))
 
     def hash_text(text: str) -> str:
-        inner, outer = copy_inner(), copy_outer()
+        inner = copy_inner()
+        outer = copy_outer()
         inner.update(text.encode("utf-8", "surrogatepass"))
         outer.update(inner.digest())
         return outer.hexdigest()

@@ -80,7 +80,8 @@ class SchemaTransform(Transform[SchemaOptions]):
         return field
 
     def apply(self, batch: Batch) -> Batch:
-        options, stream = self.options, batch.stream
+        options = self.options
+        stream = batch.stream
         if options.stream not in ("", stream):
             return batch
         shapes = _list_shapes(batch.records)
@@ -129,7 +130,8 @@ def _qualify_field(stream: str, field: str) -> str:
 
 def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
     """Return the batch without the records that lack a required field."""
-    records, rejected = [], []
+    records = []
+    rejected = []
     for record in batch.records:
         absent = next((name for name in required if name not in record), None)
         if absent is None:
@@ -141,10 +143,12 @@ def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
 
 def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
     """Return the batch without the new fields, and with the number of values that this leaves out."""
-    given, dropped = batch.records, []
+    given = batch.records
+    dropped = []
     for name in new:
         if isinstance(given, Columns):
-            count, values = len(given), Columns(given.table.slice(0, 1)).list_values(name)
+            count = len(given)
+            values = Columns(given.table.slice(0, 1)).list_values(name)
         else:
             count = len(values := [record[name] for record in given if name in record])
         if count:

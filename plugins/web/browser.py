@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from playwright.async_api import BrowserContext, Frame, Page, Route
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome")
-POLL_SECONDS, QUIET_SECONDS = 0.05, 0.5
+POLL_SECONDS = 0.05
+QUIET_SECONDS = 0.5
 """A page is complete when it has had no request for the second time, as with Playwright's "networkidle"."""
 GRACE_SECONDS = 5.0
 """How long a page that has the awaited selector may keep making requests. Some pages poll for ever."""
@@ -56,7 +57,8 @@ class _Profile:
     """The cookies and storage of one session. Its cookies are kept in step with those of the client."""
 
     def __init__(self, context: "BrowserContext") -> None:
-        self.context, self.tabs = context, 0
+        self.context = context
+        self.tabs = 0
         self._known = set[tuple[str, str]]()
 
     async def export_cookies(self, client: SiteClient, url: str) -> None:
@@ -73,7 +75,9 @@ class _Profile:
     async def import_cookies(self, client: SiteClient) -> None:
         """Give the client the cookies that scripts have set."""
         for cookie in await self.context.cookies():
-            name, value, domain = cookie["name"], cookie["value"], cookie["domain"]
+            name = cookie["name"]
+            value = cookie["value"]
+            domain = cookie["domain"]
             if (name, value) not in self._known:
                 self._known.add((name, value))
                 header = f"{name}={value}; Path={cookie['path']}" + "; Secure" * cookie["secure"]
@@ -86,7 +90,8 @@ class Browser:
 
     def __init__(self, client: SiteClient) -> None:
         self.client = client
-        self._lock, self._stack = asyncio.Lock(), contextlib.AsyncExitStack()
+        self._lock = asyncio.Lock()
+        self._stack = contextlib.AsyncExitStack()
         self._chromium: Chromium | None = None
         self._profiles: dict[Any, _Profile] = {}
         """By the cookie jar of the session. A page of an expired session cannot spoil the storage of the next."""
@@ -121,7 +126,8 @@ class Browser:
     async def close(self) -> None:
         from playwright.async_api import Error
 
-        self._chromium, self._profiles = None, {}
+        self._chromium = None
+        self._profiles = {}
         with contextlib.suppress(Error):  # it has crashed
             await self._stack.aclose()
 
@@ -231,10 +237,16 @@ class _Tab:
         *,
         stays: bool,
     ) -> None:
-        self._browser, self.page, self._document, self._stays = browser, page, document, stays
-        self._client, self._options, self._profile = client, client.options, profile
+        self._browser = browser
+        self.page = page
+        self._document = document
+        self._stays = stays
+        self._client = client
+        self._options = client.options
+        self._profile = profile
         self._pending = set[asyncio.Task[SiteResponse]]()
-        self._requests, self._active_at = 0, time.monotonic()
+        self._requests = 0
+        self._active_at = time.monotonic()
         self._failure: CollectError | None = None
         self._outcome: SiteResponse | None = None
         """What stands for the page: a redirect, or the refusal of a request for its data."""
@@ -265,15 +277,19 @@ class _Tab:
 
     async def wait_for_content(self, selector: str) -> None:
         """Wait until the page is quiet and has the selector. The time that its requests take or wait does not count."""
-        self._active_at, left, grace = time.monotonic(), self._options.timeout, GRACE_SECONDS
+        self._active_at = time.monotonic()
+        left = self._options.timeout
+        grace = GRACE_SECONDS
         grace = grace if self._stays else left  # a login may take several requests
         while self._outcome is None and self._failure is None:
             began = time.monotonic()
             await asyncio.sleep(POLL_SECONDS)
             async with asyncio.timeout(self._options.timeout):
                 is_found = await self.page.locator(f"css={selector or 'html'}").count() > 0
-            spent, is_quiet = time.monotonic() - began, not self._pending and began - self._active_at > QUIET_SECONDS
-            left, grace = left - spent * (not self._pending), grace - spent * bool(selector and is_found)
+            spent = time.monotonic() - began
+            is_quiet = not self._pending and began - self._active_at > QUIET_SECONDS
+            left = left - spent * (not self._pending)
+            grace = grace - spent * bool(selector and is_found)
             if (is_found and is_quiet) or grace <= 0:
                 return
             if left <= 0:
@@ -348,7 +364,8 @@ class _Tab:
 
     def _note_response(self, request: Any, response: SiteResponse, *, is_navigation: bool) -> None:
         """Make the whole page answer as a request for its data did, if that asks for a login."""
-        login, url = self._options.login, request.url
+        login = self._options.login
+        url = request.url
         if is_navigation and response.status != 200:  # the page has loaded itself again
             self._outcome = response._replace(url=self._document.url)
         elif not (self._is_own(url) or "authorization" in request.headers):
@@ -366,7 +383,8 @@ class _Tab:
         return url != self._document.url and (is_login_url(url) or url.partition("?")[0] == form)
 
     async def _send_request(self, request: Any) -> SiteResponse:
-        client, sender = self._client, _find_frame_url(request.frame) or self._document.url
+        client = self._client
+        sender = _find_frame_url(request.frame) or self._document.url
         headers = {name: value for name, value in (await request.all_headers()).items() if name not in _OWN_HEADERS}
         is_navigation = request.is_navigation_request()
         is_static = request.resource_type in ("script", "stylesheet")
@@ -386,7 +404,8 @@ class _Tab:
 
     def _may_use_credentials(self, request: Any, sender: str) -> bool:
         """Check whether a request gets the cookies and the headers of the task. Pages of other sites get neither."""
-        client, is_top = self._client, request.frame.parent_frame is None
+        client = self._client
+        is_top = request.frame.parent_frame is None
         if get_origin(sender) in client.trusted or f".{get_site(request.url)}".endswith(f".{get_site(sender)}"):
             return True
         if not self._stays:  # a login may lead through several sites

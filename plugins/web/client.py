@@ -117,7 +117,8 @@ class SiteClient:
     def __init__(self, context: PluginContext, seeds: Iterable[str]) -> None:
         import aiohttp
 
-        self.context, self._session = context, require_session(context)
+        self.context = context
+        self._session = require_session(context)
         self.options: CrawlOptions = context.options
         self._timeout = aiohttp.ClientTimeout(total=self.options.timeout)
         self._part_timeout = aiohttp.ClientTimeout(sock_connect=self.options.timeout, sock_read=self.options.timeout)
@@ -211,7 +212,8 @@ class SiteClient:
             raise Permanent(f"{request.url.partition('?')[0]}: {FORBIDDEN_REASON}", code="robots")
         async with throttle_request(self.context, lambda: server.wait_for_delay(self.crawls)) as report_status:
             self.context.metrics.count("requests")
-            built, cookies = self._build_request(request), self.cookies
+            built = self._build_request(request)
+            cookies = self.cookies
             with translate_http_errors(built):
                 async with self._session.request(
                     built.method, built.url, headers=built.headers, data=request.body, allow_redirects=False,
@@ -257,7 +259,8 @@ class SiteClient:
 
     async def _classify_addresses(self, url: str) -> list[bool]:
         """Tell for each address of a server whether it is public. A hostile name may have both kinds."""
-        server, parsed = self._servers[get_origin(url)], URL(url, encoded=True)
+        server = self._servers[get_origin(url)]
+        parsed = URL(url, encoded=True)
         if server.are_public is None and self.context.network is not None:
             try:
                 addresses = await self.context.network.check_host(parsed.raw_host or "", parsed.port or 0)
@@ -272,7 +275,8 @@ class SiteClient:
         """A script or a form may pass on the password that was typed into its page."""
         if not self.echoes.bound_secrets or get_origin(request.url) in self.trusted:
             return
-        host, bindings = normalize_host(URL(request.url, encoded=True).raw_host or ""), self.context.secrets
+        host = normalize_host(URL(request.url, encoded=True).raw_host or "")
+        bindings = self.context.secrets
         foreign = frozenset(
             secret for secret in self.echoes.bound_secrets if not is_allowed_host(host, bindings[secret] or ())
         )
@@ -299,7 +303,8 @@ class SiteClient:
 
     async def _fetch_robots(self, url: str) -> bytes:
         """Fetch robots.txt. Without the file everything is allowed, and while the server fails nothing is; RFC 9309."""
-        cache, request = self.context.cache, self._build_request(SiteRequest(url))
+        cache = self.context.cache
+        request = self._build_request(SiteRequest(url))
         key = f"{url} {request.headers}"
         if hits := await cache.get("robots", [key]):
             return hits[key]

@@ -220,7 +220,10 @@ class _PendingBatch(msgspec.Struct):
 class _Crawl:
     def __init__(self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher) -> None:
         options: CrawlOptions = context.options
-        self._context, self._options, self._cache, self._seeds = context, options, context.cache, seeds
+        self._context = context
+        self._options = options
+        self._cache = context.cache
+        self._seeds = seeds
         sites = {*map(get_site, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
         self._scope = CrawlScope(sites, options.include, options.exclude)
         self._frontier = Frontier(context.cache)
@@ -284,7 +287,8 @@ class _Crawl:
             self._context.warn(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
 
     async def _restore_state(self, context: CollectContext) -> None:
-        self._history, incremental = CrawlHistory(self._cache, context), context.request.mode == "incremental"
+        self._history = CrawlHistory(self._cache, context)
+        incremental = context.request.mode == "incremental"
         await self._history.load(self._scope)
         if incremental and self._history.edited:
             self._history.items.clear()  # the sink needs every record again, and the keys may be different ones
@@ -300,7 +304,9 @@ class _Crawl:
 
     async def _fill_batch(self, context: CollectContext) -> CollectError | None:
         """Take pages and their items until a batch is due, or until an error ends the attempt."""
-        end, pending, entries = time.monotonic() + BATCH_SECONDS, self._pending, self._entries
+        end = time.monotonic() + BATCH_SECONDS
+        pending = self._pending
+        entries = self._entries
         while self._visits or self._frontier.waiting:
             try:
                 if not entries:
@@ -329,7 +335,8 @@ class _Crawl:
     async def _start_visits(self) -> None:
         """Start many at a time, so that one cache lookup serves them all."""
         factor = 2 if self._options.detail else PREFETCH_FACTOR  # each list page starts its own detail pages
-        waiting, max_visits = self._frontier.waiting, factor * self._options.concurrency
+        waiting = self._frontier.waiting
+        max_visits = factor * self._options.concurrency
         if not waiting or len(self._visits) > max_visits // 2:
             return
         taken = [waiting.popleft() for _ in range(min(len(waiting), max_visits - len(self._visits)))]
@@ -370,7 +377,9 @@ class _Crawl:
                 self._details[url] = _Visit(url, depth, cached.get(url), time.monotonic(), outcome)
 
     async def _take_item(self, entry: _ItemEntry) -> None:
-        item, lost, record = entry.item, False, entry.item.fields
+        item = entry.item
+        lost = False
+        record = entry.item.fields
         if has_items(self._options):
             record = {"url": item.link or entry.page, **record}
         if self._options.detail and not (item.error or self._recorder.is_known(item)):
@@ -383,10 +392,8 @@ class _Crawl:
                 }
             else:
                 reason = f"{detail.reason} ({detail.example})" if isinstance(detail, Dropped) else str(detail)
-                item, lost = (
-                    Item(item.fields, item.link, f"its detail page cannot be read: {reason}"),
-                    not is_page_gone(detail),
-                )
+                item = Item(item.fields, item.link, f"its detail page cannot be read: {reason}")
+                lost = not is_page_gone(detail)
         key = None if item.error and not item.link else self._recorder.identify_item(record, entry.page, entry.repeats)
         if key is None or key not in self._frontier.items:
             result = self._recorder.add_item(key, record, entry.page, item, lost=lost)
@@ -412,7 +419,8 @@ class _Crawl:
 
     async def _read_detail(self, entry: _ItemEntry) -> Record | Dropped | CollectError:
         """Return the fields of an item's detail page, after its redirects."""
-        url, is_diverted = entry.item.link or "", False
+        url = entry.item.link or ""
+        is_diverted = False
         if url in self._shared_details:
             return self._shared_details[url]
         if url not in self._details:
@@ -428,7 +436,8 @@ class _Crawl:
                 return page
             if page.kind != "redirect":
                 return self._accept_detail(entry, visit, page, is_suspect=is_diverted or page.login)
-            url, is_diverted = "".join(page.links), is_diverted or page.temporary
+            url = "".join(page.links)
+            is_diverted = is_diverted or page.temporary
             if is_login_url(url):
                 return Permanent(f"it redirects to the login page {url.partition('?')[0]}")
             if self._is_way_back(url, entry):
@@ -506,7 +515,9 @@ class _Crawl:
             self._add_page(visit, outcome)
 
     def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
-        url, target, frontier = visit.url, "".join(page.links), self._frontier
+        url = visit.url
+        target = "".join(page.links)
+        frontier = self._frontier
         if self._detect_redirect_loop(url, page.links):
             self._skip_page(url, Dropped("redirect to itself", example=url))
             return
@@ -566,7 +577,9 @@ class _Crawl:
 
     def _follow_links(self, visit: _Visit, page: WebPage, *, only_caches: bool = False, endless: str = "") -> None:
         """Cache the page, and add its links to the frontier. `endless`: see `_detect_endless_list`."""
-        options, frontier, data = self._options, self._frontier, msgspec.json.encode(page)
+        options = self._options
+        frontier = self._frontier
+        data = msgspec.json.encode(page)
         self._pending.size += len(data)
         if page.validators and page is not visit.cached_page:
             self._pending.changed[self._cache_prefix + visit.url] = data
@@ -612,7 +625,8 @@ class _Crawl:
 
     def _detect_endless_list(self, url: str, page: WebPage, result: CrawlResult) -> str:
         """Return the URL without its numbers if such pages once had items, and have long had no new ones; else ""."""
-        shape, digest = _NUMBER.sub("0", url), result.detail.partition(":")[2]
+        shape = _NUMBER.sub("0", url)
+        digest = result.detail.partition(":")[2]
         if page.items and digest not in self._lists[shape]:
             self._lists[shape].add(digest)
             self._barren[shape] = 0
@@ -626,7 +640,8 @@ class _Crawl:
         A canonical link is only a claim: many sites name their home page on every page. So the canonical page is
         requested now, if it has not been visited yet, and the two are compared.
         """
-        url, frontier = page.canonical, self._frontier
+        url = page.canonical
+        frontier = self._frontier
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
             return None
         if not (
@@ -653,13 +668,16 @@ class _Crawl:
         return None
 
     async def _flush_batch(self, start: Position) -> Batch:
-        pending, self._pending = self._pending, _PendingBatch()
+        pending = self._pending
+        self._pending = _PendingBatch()
         pending.rejected += await self._visitor.add_files(pending.records)
         await self._visitor.update_files(pending.unsent)
-        size, self._visitor.client.bytes = max(self._visitor.client.bytes, pending.size), 0
+        size = max(self._visitor.client.bytes, pending.size)
+        self._visitor.client.bytes = 0
         await self._cache.put("page", pending.changed, ttl=VALIDATOR_TTL)
         await self._history.log_sent_items(self._recorder.take_sent_items())
-        end, dropped = await self._frontier.save_position(), pending.dropped
+        end = await self._frontier.save_position()
+        dropped = pending.dropped
         if self._recorder.is_incremental and self._history.items:  # a run without records is no fault then
             dropped = [msgspec.structs.replace(drop, expected=True) for drop in dropped]
         return Batch(

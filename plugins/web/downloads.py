@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     import aiohttp
 
 PATH_SUFFIX = "_path"
-BLOCK_BYTES, OVERLAP_BYTES = 1 << 20, 1 << 14
+BLOCK_BYTES = 1 << 20
+OVERLAP_BYTES = 1 << 14
 RETRY_DELAY = 1.0
 """Seconds between a failed download and its retry."""
 _FILE_SUFFIX = re.compile(r"\.(pdf|zip|gz|csv|docx?|xlsx?|pptx?|jpe?g|png|gif|webp|svg|mp[34])$", re.IGNORECASE)
@@ -68,7 +69,10 @@ class Downloader:
     def __init__(
         self, client: SiteClient, session: LoginSession | None, options: Download, site: str, *, is_preview: bool
     ) -> None:
-        self._client, self._session, self._options, self._site = client, session, options, site
+        self._client = client
+        self._session = session
+        self._options = options
+        self._site = site
         self._is_preview = is_preview
         self._store: FileStore | None = None
         self._slots = asyncio.Semaphore(client.options.concurrency)
@@ -174,7 +178,8 @@ class Downloader:
             return error
 
     async def _fetch_file(self, url: str, file: IO[bytes], stored: _FileVersion | None) -> SiteResponse | CollectError:
-        path, read = url.partition("?")[0].lower(), functools.partial(self._copy_body, file)
+        path = url.partition("?")[0].lower()
+        read = functools.partial(self._copy_body, file)
         # Many servers declare the compression of an archive as its Content-Encoding.
         is_archive = path.endswith((".gz", ".tgz"))
         conditions = stored.conditions if stored else {}
@@ -200,7 +205,9 @@ class Downloader:
         file.truncate()
         if response.status != 200:
             return SiteResponse(str(request.url), response.status, response.headers)
-        bound, limit, recent = self._client.echoes.bound_secrets, self._client.context.max_download, b""
+        bound = self._client.echoes.bound_secrets
+        limit = self._client.context.max_download
+        recent = b""
         async for block in response.content.iter_chunked(BLOCK_BYTES):
             if file.tell() + len(block) > limit:
                 raise Permanent(f"{request}: larger than [network] max_download, {limit:,} bytes", code="download")

@@ -44,7 +44,8 @@ class Document:
     """A parsed page. `base`: the URL to which its links are relative."""
 
     def __init__(self, root: "LexborNode", base: str) -> None:
-        self.root, self._base = root, base
+        self.root = root
+        self._base = base
         self._elements: dict[int, Any] = {}
         """`mem_id` of a node -> its copy for XPath."""
         self._nodes: dict[Any, LexborNode] = {}
@@ -130,7 +131,9 @@ class Document:
         stack = [(self.root, etree.Element("html"))]
         while stack:
             node, element = stack.pop()
-            self._elements[node.mem_id], self._nodes[element], last = element, node, None
+            self._elements[node.mem_id] = element
+            self._nodes[element] = node
+            last = None
             for name, value in node.attributes.items():
                 element.set(_NOT_IN_NAME.sub("_", name), _NOT_XML.sub(" ", value or ""))
             for child in node.iter(include_text=True):
@@ -197,12 +200,11 @@ class Extractor:
     """The selectors of one stream. `options`: see `CrawlOptions.select_stream`."""
 
     def __init__(self, options: CrawlOptions) -> None:
-        self.options, detail = options, options.detail
+        self.options = options
+        detail = options.detail
         self.is_stored = compile_path_patterns(options.store or ["*"])
-        self.fields, self.detail_fields = (
-            _expand_fields(options.fields),
-            _expand_fields(detail.fields if detail else {}),
-        )
+        self.fields = _expand_fields(options.fields)
+        self.detail_fields = _expand_fields(detail.fields if detail else {})
         self._link = expand_selector(detail.link)[0] if detail else None
         self._follow = {text: expand_selector(text)[0] for text in options.follow if not is_url_pattern(text)}
         self.failure: Permanent | None = None

@@ -124,7 +124,8 @@ class Frontier:
 
     async def restore_position(self, position: Position) -> None:
         self.visited, self._head = position
-        name, segments = self._head, []
+        name = self._head
+        segments = []
         while name:
             name, entries = await self._load_segment(name)
             segments.append(entries)

@@ -29,8 +29,10 @@ class CrawlHistory:
     """
 
     def __init__(self, cache: Cache, context: CollectContext) -> None:
-        shard, request = context.shard, context.request
-        self._cache, self._shard = cache, shard.key
+        shard = context.shard
+        request = context.request
+        self._cache = cache
+        self._shard = shard.key
         self._name: str | None
         self._last: str | list[Position] | None
         self._name, self._last = shard.end or (None, None)
@@ -48,7 +50,8 @@ class CrawlHistory:
         results: dict[str, CrawlResult] = {}
         for position in positions:
             if (frontier := await self._load_frontier(position)) is None:
-                self.results, self.items = None, {}
+                self.results = None
+                self.items = {}
                 return
             results |= {url: result for url, result in frontier.results.items() if scope.has_site(url)}
             self.items |= {

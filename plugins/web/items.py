@@ -73,8 +73,11 @@ class ItemRecorder:
 
     def __init__(self, extractor: Extractor, frontier: Frontier, before: ItemStates, *, incremental: bool) -> None:
         self._options = options = extractor.options
-        self._frontier, self.before, self.is_incremental = frontier, before, incremental
-        self._key, self._has_items = choose_key(options), has_items(options)
+        self._frontier = frontier
+        self.before = before
+        self.is_incremental = incremental
+        self._key = choose_key(options)
+        self._has_items = has_items(options)
         self._selectors = {name: parts[0] for name, parts in {**extractor.fields, **extractor.detail_fields}.items()}
         self._optional = {name for name, selector in self._selectors.items() if selector.optional}
         self._implied = {"url"} if self._has_items else {"url", "depth", "title", "links"}
@@ -180,7 +183,9 @@ class ItemRecorder:
 
     def take_sent_items(self) -> dict[str, str]:
         """Return key -> page of the records in a batch. The next crawl sends those with a failed download again."""
-        sent, self.sent, download = self.sent, {}, self._options.download
+        sent = self.sent
+        self.sent = {}
+        download = self._options.download
         for key, record in sent.items():
             if download and any(has_missing_file(record, name) for name in download.fields):
                 self._frontier.set_item(key, replace(self._frontier.items[key], digest=""))
@@ -240,7 +245,8 @@ class ItemRecorder:
         ]
         counts = _count_values(new)
         for name, had in _count_values(old).items():
-            filled, expected = counts[name], had * len(new) / len(old)
+            filled = counts[name]
+            expected = had * len(new) / len(old)
             if name in self._optional or (edited and (filled or name not in self._selectors)) or 2 * filled >= expected:
                 continue
             if expected - filled >= MIN_LOST_VALUES or (not filled and name in self._usual):
@@ -257,7 +263,8 @@ class ItemRecorder:
             [state for state in items.values() if state.status == "rejected"]
             for items in (self.before, self._frontier.items)
         )
-        had, has = len(list_present_items(self.before)), len(list_present_items(self._frontier.items))
+        had = len(list_present_items(self.before))
+        has = len(list_present_items(self._frontier.items))
         if not 2 * has < had < 2 * (len(new) - len(old)):
             return ""
         example = self._last_rejection or new[-1].link or new[-1].page
@@ -281,7 +288,8 @@ class SelectorTally:
     """Counts what each selector finds, for `collect try`."""
 
     def __init__(self, extractor: Extractor) -> None:
-        self._extractor, options = extractor, extractor.options
+        self._extractor = extractor
+        options = extractor.options
         self._follow = {text: SelectorMatches("follow", text) for text in options.follow if not is_url_pattern(text)}
         self._store = SelectorMatches("store", ", ".join(options.store))
         self._items = describe_item_selector(extractor) or SelectorMatches("", "")

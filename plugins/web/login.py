@@ -40,11 +40,15 @@ class LoginSession:
     """The session of one shard. `start`: its first URL. `browser`: for a form that needs JavaScript."""
 
     def __init__(self, client: SiteClient, login: Login, start: str, browser: "Browser | None") -> None:
-        self._client, self._login, self._start, self._browser = client, login, start, browser
+        self._client = client
+        self._login = login
+        self._start = start
+        self._browser = browser
         self._probe: _Fetch | None = None
         """Fetches the last page that could be read, to see whether the session still lasts."""
         self._url = normalize_url(login.url) or login.url
-        self._lock, self._logins = asyncio.Lock(), 0
+        self._lock = asyncio.Lock()
+        self._logins = 0
         self._slots = asyncio.Semaphore(client.options.concurrency)
         self._closed_folders = set[str]()
         """The folders in which a new login has not helped, because the user has no access."""
@@ -56,7 +60,8 @@ class LoginSession:
 
     async def fetch_logged_in(self, url: str, fetch: _Fetch, *, is_page: bool = True) -> SiteResponse:
         """Call `fetch` within a valid session. Raises Permanent if the URL needs other rights; see also `failure`."""
-        folder, session = url.partition("?")[0].rpartition("/")[0], 0
+        folder = url.partition("?")[0].rpartition("/")[0]
+        session = 0
         async with self._slots:  # or the request would queue up again, and the new session expire meanwhile
             for _ in range(MAX_LOGINS + 1):
                 session = await self._renew_session(session)
@@ -179,7 +184,8 @@ async def _submit_form(
     values = [pair for pair in _list_default_values(form) if pair[0] not in fields]
     encoding = _choose_encoding(form, page)
     body = urlencode([*values, *fields.items()], encoding=encoding, errors="xmlcharrefreplace").encode()
-    url, action = page.url, _resolve_action(form, page)
+    url = page.url
+    action = _resolve_action(form, page)
     headers = {"Content-Type": "application/x-www-form-urlencoded", "Origin": get_origin(url), "Referer": url}
     return await client.follow_redirects(SiteRequest(action, headers, "POST", body, obeys_robots=False, referrer=url))
 
@@ -231,7 +237,8 @@ def _list_names(form: "LexborNode") -> list[str]:
 
 def _list_default_values(form: "LexborNode") -> list[tuple[str, str]]:
     """List what a browser sends for the untouched form; see WHATWG HTML, "Constructing the entry list"."""
-    values, has_button = list[tuple[str, str]](), False
+    values = list[tuple[str, str]]()
+    has_button = False
     for control in _find_container(form).css(_CONTROLS):
         attributes = control.attributes
         kind = (attributes.get("type") or ("submit" if control.tag == "button" else "")).lower()

@@ -72,7 +72,8 @@ def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
     read = sum(result.kind in RECORDED_KINDS for result in current.values())
     count = max(len(reasons), len(pages) - read) if reasons else 0
     if missing and (broken := _find_broken_sitemaps(before, current)):
-        reasons, count = broken | reasons, max(count, len(missing))
+        reasons = broken | reasons
+        count = max(count, len(missing))
     return CrawlLosses(reasons, missing, count, halved=2 * read < len(pages))
 
 
@@ -82,7 +83,8 @@ def compare_crawls_after_edit(before: CrawlResults, current: CrawlResults, seeds
     The fields may be different ones, so only titles are compared. The new options may reach fewer pages on purpose, so
     a much smaller result is suspicious only if a start page has changed too.
     """
-    before, current = _reduce_details_to_titles(before), _reduce_details_to_titles(current)
+    before = _reduce_details_to_titles(before)
+    current = _reduce_details_to_titles(current)
     losses = compare_crawls(before, current)
     starts = ((_resolve_url(before, url), _resolve_url(current, url)) for url in seeds)
     losses.halved &= any(old is not None and old != new for old, new in starts)
@@ -98,7 +100,8 @@ def _reduce_details_to_titles(results: CrawlResults) -> CrawlResults:
 
 def _explain_lost_page(before: CrawlResults, current: CrawlResults, url: str) -> str:
     """Return why the page to which this URL led is lost; "" if it is not."""
-    old, new = _resolve_url(before, url), _resolve_url(current, url)
+    old = _resolve_url(before, url)
+    new = _resolve_url(current, url)
     if old is None or old.kind not in RECORDED_KINDS or url not in current:
         return ""
     if new is not None and new.kind == "failed":

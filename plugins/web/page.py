@@ -65,10 +65,13 @@ class WebPage(msgspec.Struct, array_like=True):
 
 def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:
     tree = parse_html(body, charset)
-    page, base, canonical = WebPage("html", fields={"title": None}), None, ""
+    page = WebPage("html", fields={"title": None})
+    base = None
+    canonical = ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
     for node in (node for tag in _HEAD_AND_FRAMES for node in tree.tags(tag)):
-        tag, attributes = node.tag, node.attributes
+        tag = node.tag
+        attributes = node.attributes
         target = attributes.get("href") or attributes.get("src") or ""
         relations = (attributes.get("rel") or "").lower().split()
         if tag == "title":
@@ -142,7 +145,8 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
     text = _COMMENT_OR_CDATA.sub(lambda match: (match[1] or "").replace("&", "&amp;").replace("<", "&lt;"), text)
     if not (root := _ROOT.search(text, 0, 16_384)) or root[2].lower() in ("html", "body"):
         return None
-    prefix, name = root[1] or "", root[2].lower()
+    prefix = root[1] or ""
+    name = root[2].lower()
     if not root[0].endswith("/>") and f"</{prefix}{root[2]}" not in text:
         raise UnreadableBody("a sitemap that is cut off")
     if name == "feed":

@@ -22,7 +22,9 @@ class ParameterFilter:
     """`warn` gets a text for each name that is taken for a session."""
 
     def __init__(self, options: CrawlOptions, warn: Callable[[str], None]) -> None:
-        self._ignored, self._kept, self._warn = options.ignore_parameters, options.keep_parameters, warn
+        self._ignored = options.ignore_parameters
+        self._kept = options.keep_parameters
+        self._warn = warn
         given = (re.escape(name).replace(r"\*", r"[^=&\s]{0,64}") for name in self._ignored)
         self._find_name = re.compile(f"[?&;](?:{'|'.join([_SESSION_NAME, *given])})=".encode(), re.IGNORECASE).search
 
@@ -42,7 +44,8 @@ class ParameterFilter:
         return _remove_parameters(path, query, names, "&") if names else url
 
     def _choose_names(self, links: Sequence[tuple[str, str]], cookies: set[str]) -> set[str]:
-        ignored, values = set[str](), defaultdict[tuple[str, str], set[str]](set)
+        ignored = set[str]()
+        values = defaultdict[tuple[str, str], set[str]](set)
         for path, query in links:
             for name, _, value in (part.partition("=") for part in _SEPARATOR.split(query)):
                 if _matches_name(name, self._ignored):

@@ -40,9 +40,13 @@ class CrawlReview:
         history: CrawlHistory,
         recorder: ItemRecorder,
     ) -> None:
-        self._context, self._visitor, self._frontier, self._history = context, visitor, frontier, history
+        self._context = context
+        self._visitor = visitor
+        self._frontier = frontier
+        self._history = history
         self._options: CrawlOptions = context.options
-        self._recorder, self._vanished = recorder, recorder.list_vanished_items()
+        self._recorder = recorder
+        self._vanished = recorder.list_vanished_items()
         self._is_cut_off = len(frontier.known) >= self._options.max_pages
         self._selector = describe_item_selector(visitor.extractor)
 
@@ -87,7 +91,8 @@ class CrawlReview:
         """Describe the fault if most items have vanished from pages that can still be read."""
         if not (self._selector or self._options.store):
             return ""
-        results, before = self._frontier.results, list_present_items(self._history.items)
+        results = self._frontier.results
+        before = list_present_items(self._history.items)
         now = [state for state in self._frontier.items.values() if state.status not in ("missed", "deleted")]
         filled = {state.page for state in now}
         emptied = [
@@ -117,7 +122,9 @@ class CrawlReview:
             self._context.warn(f"{stream}the last crawl is no longer known, so every item was collected again")
 
     async def _count_lost_pages(self, seeds: Sequence[str]) -> CrawlLosses:
-        before, now, allowed = self._history.results, self._frontier.results, self._options.max_lost_pages
+        before = self._history.results
+        now = self._frontier.results
+        allowed = self._options.max_lost_pages
         if before is None:
             losses = list_failed_urls(now)
         elif self._history.edited:
@@ -138,7 +145,8 @@ class CrawlReview:
 
     def _list_replaced_lists(self) -> list[str]:
         """List the pages that seem to show an error with status 200. A list that is merely empty keeps its title."""
-        before, now = self._history.results or {}, self._frontier.results
+        before = self._history.results or {}
+        now = self._frontier.results
         if self._history.edited or not (self._options.items or self._options.table):
             return []
         empty = f":{hash_value({})}"
@@ -162,7 +170,9 @@ class CrawlReview:
         for key, state in self._vanished.items():
             if state.page not in self._frontier.results:
                 by_page[state.page][key] = state
-        pages, step, uncertain = list(by_page), self._options.concurrency, set[str]()
+        pages = list(by_page)
+        step = self._options.concurrency
+        uncertain = set[str]()
         for urls in (pages[first : first + step] for first in range(0, len(pages), step)):
             outcomes = await asyncio.gather(*(self._visitor.fetch_page(url, start=False) for url in urls))
             for url, outcome in zip(urls, outcomes, strict=True):

@@ -119,9 +119,11 @@ def _expand_rows(table: "LexborNode") -> Iterator[tuple["LexborNode", list[str],
         above: dict[int, tuple[str, int]] = {}  # column -> a text, and the last row that it covers
         for number, row in enumerate(rows):
             above = {column: cell for column, cell in above.items() if cell[1] >= number}
-            cells, column = [cell for cell in row.iter() if cell.tag in ("td", "th")], 0
+            cells = [cell for cell in row.iter() if cell.tag in ("td", "th")]
+            column = 0
             for cell in cells:
-                text, last = extract_text(cell), number + (_read_span(cell, "rowspan") or len(rows)) - 1
+                text = extract_text(cell)
+                last = number + (_read_span(cell, "rowspan") or len(rows)) - 1
                 for _ in range(max(1, min(_read_span(cell, "colspan"), MAX_COLUMNS - column))):
                     while column in above:
                         column += 1

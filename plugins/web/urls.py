@@ -49,7 +49,8 @@ def normalize_url(link: str, base: str = "") -> str | None:
 
 def resolve_links(links: Iterable[str], base: str) -> list[str]:
     """Return the links of a page as distinct normalized URLs. `base`: a normalized URL."""
-    origin, folder = get_origin(base), base.partition("?")[0].rpartition("/")[0] + "/"
+    origin = get_origin(base)
+    folder = base.partition("?")[0].rpartition("/")[0] + "/"
     max_length = MAX_URL_LENGTH - len(folder)
     urls: dict[str, None] = {}
     for href in links:
@@ -101,7 +102,8 @@ class CrawlScope:
 
     def __init__(self, sites: Iterable[str], include: Iterable[str], exclude: Iterable[str]) -> None:
         self._sites = _compile_globs(site.lower().removeprefix("www.") for site in sites)
-        self._include, self._exclude = _compile_globs(list(include) or ["*"]), _compile_globs(exclude)
+        self._include = _compile_globs(list(include) or ["*"])
+        self._exclude = _compile_globs(exclude)
 
     def has_site(self, url: str) -> bool:
         return self._sites.match(get_site(url)) is not None

@@ -48,9 +48,11 @@ class PageFetcher:
     """The pages and files of one shard. `seeds`: only their servers get the headers of the task. Call `aclose`."""
 
     def __init__(self, context: PluginContext, seeds: Sequence[str], *, is_preview: bool = False) -> None:
-        self._context, self.client = context, SiteClient(context, seeds)
+        self._context = context
+        self.client = SiteClient(context, seeds)
         self._options: CrawlOptions = context.options
-        options, client = self._options, self.client
+        options = self._options
+        client = self.client
         self._browser = Browser(client) if options.render else None
         self._rendered = CrawlScope(["*"], options.render if isinstance(options.render, list) else [], [])
         self._tabs = asyncio.Semaphore(min(MAX_TABS, options.concurrency))
@@ -118,7 +120,8 @@ class PageFetcher:
         return page
 
     async def _request_page(self, request: SiteRequest, browser: Browser | None, *, start: bool) -> SiteResponse:
-        read, cookies = functools.partial(self._read_page, start=start), self.client.list_cookies(request.url)
+        read = functools.partial(self._read_page, start=start)
+        cookies = self.client.list_cookies(request.url)
         response = await self.client.send_request(request, read)
         if response.status in (302, 303, 307) and await self._pass_cookie_check(response, cookies):
             response = await self.client.send_request(request, read)

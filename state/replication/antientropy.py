@@ -60,7 +60,8 @@ class SyncSchedule:
         """Record the live nodes. New nodes are compared at once."""
         joined = live - self.near - self.far
         departed = (self.near | self.far) - live
-        self.near, self.far = live - far, far
+        self.near = live - far
+        self.far = far
         self._next_far = {node: due_at for node, due_at in self._next_far.items() if node in far - joined}
         self.forget_requests(departed)
         if joined - far:
@@ -139,7 +140,9 @@ class SharedSlotCache:
             self._cache_key = placement, len(local_slots)
             self._by_peer.clear()
         if peer not in self._by_peer:
-            holders, owners, me = placement.get_holders, placement.get_replicas, self._me
+            holders = placement.get_holders
+            owners = placement.get_replicas
+            me = self._me
             self._by_peer[peer] = SharedSlots(
                 [slot for slot in local_slots if me in holders(slot) and peer in holders(slot)],
                 [slot for slot in local_slots if me not in holders(slot) and peer in owners(slot)],

@@ -54,7 +54,9 @@ class CopyTracker:
 
     def __init__(self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]) -> None:
         self.draining = False
-        self._replicator, self._ownership, self._stewarded = replicator, ownership, stewarded
+        self._replicator = replicator
+        self._ownership = ownership
+        self._stewarded = stewarded
         self._me = replicator.me
         self._confirmed: dict[int, dict[NodeId, HeadMap]] = {}
         self._unconfirmed: dict[int, set[NodeId]] = {}
@@ -90,7 +92,9 @@ class CopyTracker:
 
     def count_missing_copies(self) -> MissingCopies:
         """Count the missing copies of slots of which this node is the first live replica."""
-        slots, dead, copying = 0, Counter[NodeId](), Counter[NodeId]()
+        slots = 0
+        dead = Counter[NodeId]()
+        copying = Counter[NodeId]()
         for slot, ledger in self._replicator.ledgers.items():
             owners = self._placement.get_replicas(slot)
             live = [node for node in owners if node in self._live]
@@ -126,8 +130,12 @@ class CopyTracker:
         """Record a change of the placement or the live nodes. New and returning replicas must confirm that they hold
         the slot's data.
         """
-        old_placement, old_live, self._placement, self._live = self._placement, self._live, placement, live
-        self._target_copies, self._replica_slots = {}, set()
+        old_placement = self._placement
+        old_live = self._live
+        self._placement = placement
+        self._live = live
+        self._target_copies = {}
+        self._replica_slots = set()
         for slot, ledger in self._replicator.ledgers.items():
             owners = placement.get_replicas(slot)
             if not ledger.heads:
@@ -209,14 +217,16 @@ class CopyTracker:
                     del self._unconfirmed[slot]
 
     def flush(self) -> list[Effect]:
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     # ---- helpers
 
     def _list_stray_slots(self) -> list[int]:
         """Return the slots that have data here although this node is not one of their replicas."""
-        ledgers, owners = self._replicator.ledgers, self._placement.get_replicas
+        ledgers = self._replicator.ledgers
+        owners = self._placement.get_replicas
         others = [slot for slot in ledgers if slot not in self._replica_slots]
         self._replica_slots.update(slot for slot in others if self._me in owners(slot))
         return [slot for slot in others if slot not in self._replica_slots and ledgers[slot].heads]

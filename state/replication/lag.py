@@ -27,7 +27,8 @@ class ReplicationLag:
 
     def record_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
         """Count what this node lacks, from another replica's heads."""
-        ledgers, placement = self._replicator.ledgers, self._replicator.placement
+        ledgers = self._replicator.ledgers
+        placement = self._replicator.placement
         missing = 0
         for slot, peer_heads in slots.items():
             if not placement.is_valid_slot(slot) or self._replicator.me not in placement.get_replicas(slot):

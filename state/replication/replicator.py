@@ -141,7 +141,8 @@ class Replicator:
         """Another node holds envelopes of this boot that this node does not have. So an earlier run, whose data
         was lost, used the same boot.
         """
-        self._client_id, self._check = client_id, check
+        self._client_id = client_id
+        self._check = check
         self._on_change = on_change
         self._on_gone = on_gone
         self._effects: list[Effect] = []
@@ -210,7 +211,8 @@ class Replicator:
 
     def compact_slot(self, slot: int, finished: Iterable[str], expired: Iterable[str]) -> dict[str, list[StoredFact]]:
         """Compact a slot and return the facts of the batches `finished`; see `Ledger.compact`."""
-        finished, expired = list(finished), list(expired)
+        finished = list(finished)
+        expired = list(expired)
         rows = self.ensure_ledger(slot).compact(finished, expired)
         if finished or expired:
             self._on_gone(slot, [*finished, *expired])
@@ -248,12 +250,14 @@ class Replicator:
             self._batch += 1
             self._appending[self._batch] = self._waiting
             self._effects.append(Append(self._batch, self._pending))
-            self._pending, self._waiting = [], []
+            self._pending = []
+            self._waiting = []
         for peer, items in self._outbox.items():
             for chunk in chunk_by_size(items, len, MESSAGE_BYTES):
                 self._effects.append(Send(peer, messages.Envelopes(chunk)))
         self._outbox.clear()
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     @property
@@ -336,7 +340,8 @@ class Replicator:
         self.synced &= live
         self.ack_latency.update_members(live)
         self.sync_schedule.update_members(live, far, now)
-        self.placement, self.live = placement, live
+        self.placement = placement
+        self.live = live
         for write_id, write in list(self._writes.items()):
             self._try_settle(write_id, write)
 

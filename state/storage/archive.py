@@ -122,14 +122,16 @@ class Archive:
     """
 
     def __init__(self, path: Path, cipher: Cipher = PLAIN) -> None:
-        self.path, self._cipher = path, cipher
+        self.path = path
+        self._cipher = cipher
         self.counts: dict[int, Counter[tuple[str, str]]] = {}
         self._staged: dict[tuple[int, str], ArchiveRow] = {}
         self._staged_snapshots: dict[int, bytes] = {}
         self._lock = threading.Lock()
         try:
             path.touch(mode=0o600)  # before SQLite opens it: its other files get the same mode
-            self._reader, self._writer = self._connect(), self._connect()
+            self._reader = self._connect()
+            self._writer = self._connect()
             self._init_schema()
             for slot, tenant, states in self._reader.execute("select slot, tenant, states from archived"):
                 self._add_counts(slot, tenant, _states_decoder.decode(states), 1)
@@ -178,7 +180,8 @@ class Archive:
     def commit(self) -> None:
         """Make all staged writes durable. If it raises OSError, they stay staged."""
         with self._lock:
-            rows, snapshots = dict(self._staged), dict(self._staged_snapshots)
+            rows = dict(self._staged)
+            snapshots = dict(self._staged_snapshots)
         encrypt = self._cipher.encrypt
         try:
             self._writer.execute("begin immediate")
@@ -289,7 +292,8 @@ class Archive:
         results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, batch)
         if not results:
             return None
-        row, checksum = columns_to_row(results[0][:-1]), results[0][-1]
+        row = columns_to_row(results[0][:-1])
+        checksum = results[0][-1]
         verify_checksum(checksum, checksum_row(slot, row))
         try:
             return msgspec.structs.replace(row, data=self._cipher.decrypt(row.data))

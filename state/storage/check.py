@@ -52,7 +52,9 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
     """Check the next `limit` rows after the key `after`. The first call also checks all snapshots and the
     structure of the file.
     """
-    rows, size, damaged = 0, 0, list[ArchiveDamage]()
+    rows = 0
+    size = 0
+    damaged = list[ArchiveDamage]()
     last = after
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
@@ -61,7 +63,8 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
                 damaged += _check_sqlite_pages(db)
                 damaged += find_corrupt_snapshots(db)
             for slot, columns in _iter_rows(db, after, limit):
-                rows, last = rows + 1, (slot, columns[0])
+                last = (slot, columns[0])
+                rows = rows + 1
                 size += len(columns[6])
                 if reason := _check_row(slot, columns):
                     damaged.append(ArchiveDamage(slot, columns[0], reason))

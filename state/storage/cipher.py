@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 MAGIC = b"\xc1\x01"
-_ID, _SALT, _NONCE, _HEAD = slice(2, 6), slice(6, 22), slice(18, 30), 30
+_ID = slice(2, 6)
+_SALT = slice(6, 22)
+_NONCE = slice(18, 30)
+_HEAD = 30
 
 
 class Undecryptable(ValueError):
@@ -30,7 +33,8 @@ class Cipher:
     """`keys`: random, of at least 32 bytes. All of them decrypt. The last one encrypts, unless `plain` is set."""
 
     def __init__(self, keys: Sequence[bytes] = (), *, plain: bool = False) -> None:
-        self.keys, self.plain = tuple(keys), plain or not keys
+        self.keys = tuple(keys)
+        self.plain = plain or not keys
         self._by_id = {_derive_key_id(key): key for key in keys}
         self._prefix = b"" if self.plain else MAGIC + _derive_key_id(keys[-1]) + os.urandom(16)
         self._counter = itertools.count()

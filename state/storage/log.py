@@ -57,7 +57,10 @@ class LogDamaged(Exception):
 
     def __init__(self, path: Path, offset: int, reason: str, intact_records: int) -> None:
         super().__init__(f"{path} is damaged at byte {offset} ({reason}); {intact_records} intact records precede it")
-        self.path, self.offset, self.reason, self.intact_records = path, offset, reason, intact_records
+        self.path = path
+        self.offset = offset
+        self.reason = reason
+        self.intact_records = intact_records
 
 
 class UnreadableStorage(Exception):
@@ -98,7 +101,8 @@ class _FileScanner:
     """
 
     def __init__(self, number: int, path: Path) -> None:
-        self.number, self.path = number, path
+        self.number = number
+        self.path = path
         self.data = path.read_bytes()
         self.end = self._parse_header()
 
@@ -167,7 +171,9 @@ class _FileScanner:
 def rewrite_log(folder: Path, cipher: Cipher) -> None:
     """Write all intact records of a closed log with this cipher. Damage stays. Raises UnreadableStorage, OSError."""
     for number, path in list_log_files(folder):
-        scan, parts, done = _FileScanner(number, path), list[bytes](), 0
+        scan = _FileScanner(number, path)
+        parts = list[bytes]()
+        done = 0
         while True:
             for offset, kind, payload in scan.iter_records():
                 parts += scan.data[done:offset], frame_record(payload and cipher.reencrypt(payload), kind)
@@ -182,7 +188,8 @@ class Log:
     """An open log. One thread appends and syncs; `read` may be called from another."""
 
     def __init__(self, folder: Path, cipher: Cipher = PLAIN) -> None:
-        self.folder, self._cipher = folder, cipher
+        self.folder = folder
+        self._cipher = cipher
         self.torn: TornWrite | None = None
         self.salvaged: list[LogDamaged] = []
         self._fd = -1
@@ -300,7 +307,8 @@ class Log:
             raise
         if self._fd >= 0:
             os.close(self._fd)
-        self._fd, self._number = fd, number
+        self._fd = fd
+        self._number = number
         self._size = self._durable_size = len(start)
 
     def _file_path(self, number: int) -> Path:
@@ -350,7 +358,8 @@ class Log:
         try:
             os.fdatasync(self._fd)
         except OSError:
-            self._size, self._dirty = self._durable_size, True
+            self._size = self._durable_size
+            self._dirty = True
             raise
         self._durable_size = self._size
 
@@ -397,7 +406,8 @@ class Log:
 
     def scan_file(self, number: int) -> _FileScanner:
         """Read the durable part of a file, for a check that runs alongside the writing thread."""
-        active, durable = number == self._number, self._durable_size
+        active = number == self._number
+        durable = self._durable_size
         scan = _FileScanner(number, self._file_path(number))
         if active:
             scan.data = scan.data[:durable]

@@ -75,7 +75,8 @@ class LogWriter:
             if wait > 0 and not self._closing:
                 time.sleep(wait)
             with self._wake:
-                operations, self._queue = self._queue, []
+                operations = self._queue
+                self._queue = []
             if not all(self._execute_with_retry(operation) for operation in operations):
                 return
             last = time.monotonic()
@@ -121,7 +122,8 @@ class _AppendGroup:
 
 class _Call:
     def __init__(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        self._work, self.notify = work, done
+        self._work = work
+        self.notify = done
 
     def execute(self, _log: Log) -> None:
         self._work()

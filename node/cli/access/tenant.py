@@ -113,7 +113,8 @@ def _build_tenant_row(tenant: Tenant) -> dict[str, Any]:
 
 
 def _format_usage(tenant: Tenant, quota: str) -> str | None:
-    used, limit = tenant.used.get(quota), getattr(tenant.policy, quota)
+    used = tenant.used.get(quota)
+    limit = getattr(tenant.policy, quota)
     if quota == "submit_rate":
         return None if limit is None else f"{limit:g}/s"
     return " of ".join(f"{number:,}" for number in (used, limit) if number is not None) or None

@@ -279,7 +279,8 @@ def _select_tasks_to_restore(
             raise UsageError(f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-") from None
         if behind := find_overtaken_tasks(history, latest) if latest else {}:
             advance_generations(history, behind)
-        label, unfinished = history.group.name or str(history.id), history.list_unfinished_tasks()
+        label = history.group.name or str(history.id)
+        unfinished = history.list_unfinished_tasks()
         if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
@@ -293,7 +294,8 @@ async def _import_restored_tasks(
 ) -> list[ImportResult]:
     from state.envelope import chunk_by_size
 
-    answers, max_bytes = [], 256 << 10
+    answers = []
+    max_bytes = 256 << 10
     for chunk in chunk_by_size(
         candidates, lambda candidate: len(candidate.history.facts) + 2 * max_bytes // MAX_HISTORIES, max_bytes
     ):

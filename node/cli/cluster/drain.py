@@ -114,12 +114,14 @@ class DrainLines:
     """Without a terminal: prints a line when something changed."""
 
     def __init__(self) -> None:
-        self.printed, self.printed_at = "", 0.0
+        self.printed = ""
+        self.printed_at = 0.0
 
     def update(self, name: str, drain: DrainProgress) -> None:
         text = f"{name}  {compute_drain_progress(drain):.0%}  {format_remaining_work(drain)}"
         if text != self.printed or monotonic() - self.printed_at >= REPRINT_INTERVAL:
-            self.printed, self.printed_at = text, monotonic()
+            self.printed_at = monotonic()
+            self.printed = text
             print(text, flush=True)
 
     def close(self) -> None:
@@ -134,7 +136,8 @@ class DrainBar:
         self.row = self.progress.add_task("", total=1.0, figures="")
 
     def update(self, name: str, drain: DrainProgress) -> None:
-        share, figures = compute_drain_progress(drain), format_remaining_work(drain)
+        share = compute_drain_progress(drain)
+        figures = format_remaining_work(drain)
         self.progress.update(self.row, description=name, completed=share, figures=figures, refresh=True)
 
     def close(self) -> None:

@@ -174,16 +174,20 @@ def _diagnose_connection(url: str, reason: str) -> Diagnosis:
     """Try to connect, and say what went wrong."""
     try:
         parts = urlsplit(url)
-        host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+        host = parts.hostname or ""
+        port = parts.port or (443 if parts.scheme == "https" else 80)
         socket.create_connection((host, port), CONNECT_TIMEOUT).close()
         what = f"port {port} is open, but {reason}"
         remedy = "check that this is the port of http.bind, and whether it needs https:// and SSL_CERT_FILE"
     except (ValueError, socket.gaierror):
-        what, remedy = f"{url} names no known host and port", "correct --url, COLLECT_URL or the context"
+        what = f"{url} names no known host and port"
+        remedy = "correct --url, COLLECT_URL or the context"
     except ConnectionRefusedError:
-        what, remedy = f"nothing listens on port {port} of {host}", "start a node with `collect-node`"
+        what = f"nothing listens on port {port} of {host}"
+        remedy = "start a node with `collect-node`"
         if not is_loopback(host):
             remedy = "start the node, and set http.bind so that it answers other hosts"
     except OSError as error:
-        what, remedy = f"{host} does not answer: {error}", f"check the host, and allow TCP to port {port}"
+        what = f"{host} does not answer: {error}"
+        remedy = f"check the host, and allow TCP to port {port}"
     return Diagnosis(check="connection", state="problem", what=what, remedy=remedy)

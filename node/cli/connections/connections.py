@@ -165,7 +165,8 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
 def _build_sftp_spec(url: str, password: str | None, settings: Settings) -> ConnectionSpec:
     from node.cli.ssh import complete_sftp_login
 
-    options, parts = _parse_options(settings), urlsplit(url)
+    options = _parse_options(settings)
+    parts = urlsplit(url)
     given = {"password": password or unquote(parts.password or ""), "host_key": settings.ssh_host_key}
     given = {name: value for name, value in given.items() if value} | options.get("sftp", {})
     user = parts.username or quote(getpass.getuser(), safe="")
@@ -298,7 +299,8 @@ async def _probe_locally(name: str, *, streams: bool, schema: str) -> Connection
     from node.execution.jobs.probe import build_probe_job, probe_connection
 
     connection = local.check_local_connection(name, _get_local_connection(name))
-    job, config = build_probe_job(connection.info, streams=streams, schema=schema), load_node_config(None)
+    job = build_probe_job(connection.info, streams=streams, schema=schema)
+    config = load_node_config(None)
     async with open_job(
         job, config, build_connection_variable(connection), f"connection {name}", is_command=True
     ) as plugins:

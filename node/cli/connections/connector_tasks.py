@@ -43,7 +43,8 @@ def _find_stream_name(manifest: Any, stream: Any) -> str:
     for _ in range(10):
         if name := get_part(stream, "name", str) or get_part(get_part(stream, "$parameters", dict), "name", str):
             return str(name)
-        reference, stream = stream if isinstance(stream, str) else get_part(stream, "$ref", str), manifest
+        reference = stream if isinstance(stream, str) else get_part(stream, "$ref", str)
+        stream = manifest
         for key in reference.split("/")[1:] or [""]:
             stream = get_part(stream, key, dict)
     return ""

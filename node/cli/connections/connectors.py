@@ -85,7 +85,8 @@ def install_connector(
         collect connectors install tap-mysql --package pipelinewise-tap-mysql==1.5.6
     """
     if match := re.fullmatch(r"([\w-]+)[=<>~!\[].*", name):
-        name, package = match[1], (name, *package)
+        package = (name, *package)
+        name = match[1]
     _check_name(name)
     release = ConnectorRelease(packages=package or (name,))
     members = None if python else _ask_mesh(host, endpoint, _count_members)

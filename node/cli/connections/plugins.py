@@ -116,7 +116,8 @@ def create_plugin(
         collect plugins new warehouse --sink
     """
     _check_plugin_name(name, "sink" if sink else "source")
-    folder, package = Path(f"collect-{name}"), f"collect_{name.replace('-', '_')}"
+    folder = Path(f"collect-{name}")
+    package = f"collect_{name.replace('-', '_')}"
     try:
         folder.mkdir()
         for file, text in _load_template_files("sink" if sink else "source").items():

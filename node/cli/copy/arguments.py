@@ -60,7 +60,8 @@ class CopyArguments:
             if actual := detect_lake_format(address):
                 if (named or given) in {*addresses.LAKE_FORMATS} - {actual}:
                     raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
-                named, address = actual, address.rstrip("/")
+                named = actual
+                address = address.rstrip("/")
             elif role == "source" and (given or named) in addresses.LAKE_FORMATS and _is_lake_folder(address):
                 address = f"{address.rstrip('/')}/{PLACEHOLDER}"
             object.__setattr__(self, role, address)
@@ -237,7 +238,8 @@ def _name_source(address: str) -> str:
 
 def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     """Tell the source what to read. Returns the name of its only table, or `{stream}` for several."""
-    source, tables = task["source"], arguments.tables
+    source = task["source"]
+    tables = arguments.tables
     option = find_table_option(source["plugin"])
     if source["plugin"] == "sqlalchemy" and arguments.query:
         raise UsageError("--query does not work through SQLAlchemy; create a view, and name it with --table")
@@ -258,7 +260,8 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
     if "url" in source and option == "table" and not schema and tables and all("." in name for name in tables):
         if len(schemas := {name.partition(".")[0] for name in tables}) > 1:
             raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")
-        schema, tables = schemas.pop(), tuple(name.partition(".")[2] for name in tables)
+        schema = schemas.pop()
+        tables = tuple(name.partition(".")[2] for name in tables)
     source |= {"schema": schema} if schema else {}
     if len(tables) == 1 and not is_stream_pattern(tables[0]):
         source[option] = tables[0]
@@ -293,7 +296,8 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         raise UsageError(
             f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {PLACEHOLDER}?"
         )
-    name, is_several = arguments.sink_table or table, table == PLACEHOLDER
+    name = arguments.sink_table or table
+    is_several = table == PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     is_lake = sink["plugin"] in addresses.LAKE_FORMATS and bool(
         is_several or arguments.sink_table or address[-1] == "/"
@@ -340,7 +344,8 @@ def _extract_secrets(draft: DraftTask, role: str, registry: Registry) -> None:
         if is_credential(key) or re.search(r"(?<!host)[_-]key$|^(connection_string|passphrase)$", key.lower()):
             name = re.sub(r"[^A-Z0-9]+", "_", f"{draft.table['name']!s:.20}_{role}_{key}".upper())[:60]
             name += "_2" * (name in draft.secrets)
-            value, parent[key] = parent[key], {"secret": name}
+            value = parent[key]
+            parent[key] = {"secret": name}
             if name in list_secrets(plugin.Options, table):
                 draft.secrets[name] = value
             else:

@@ -64,7 +64,8 @@ def copy_data(
         raise UsageError("--reload keeps the rows that --full-refresh drops; leave out one of them")
     if reload and accept_new:
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
-    started, result = time.monotonic(), CopyResult(state="failed")
+    started = time.monotonic()
+    result = CopyResult(state="failed")
     from node.tuning import freeze_loaded_objects, tune_interpreter
 
     tune_interpreter()

@@ -82,11 +82,15 @@ class Copier:
     """`result` is complete when `copy` returns, and has what was done so far if it raises."""
 
     def __init__(self, job: CopyJob, registry: Registry, options: CopyOptions, result: CopyResult) -> None:
-        self._job, self._registry, self._options, self.result = job, registry, options, result
+        self._job = job
+        self._registry = registry
+        self._options = options
+        self.result = result
         self._node = PrivateNode(configure_node(job), registry, job.task, job.origin)
         self._is_incremental = job.task.spec.mode == "incremental"
         source = registry.get_source(job.task.spec.source["plugin"])
-        self._is_replayable, self._compares_runs = source.replayable, source.compares_runs and job.spool is None
+        self._is_replayable = source.replayable
+        self._compares_runs = source.compares_runs and job.spool is None
         self._hides_fields = any(
             plugin.describe_names(bound).hides
             for plugin, bound in (bind_transform(registry, table) for table in list_all_transforms(job.task.spec))
@@ -100,7 +104,9 @@ class Copier:
         self._confirmed: set[str] = set()
         self._has_written_rows = False
         """The work folder of a single file has rows of earlier runs."""
-        self._keeps_state, self._is_abandoned, self._run = True, False, ""
+        self._keeps_state = True
+        self._is_abandoned = False
+        self._run = ""
 
     async def copy(self) -> None:
         """Raises CopyFailed, Refused, CannotStart and OSError. If it is cancelled, the next call continues."""
@@ -126,7 +132,8 @@ class Copier:
             self.result.warnings.append(UNPRINTED_WARNING)
         self._has_written_rows = any(sink.content.has_records for sink in self._list_sinks())
         await self._prepare_run()
-        had_state, self._keeps_state = self._keeps_state, True
+        had_state = self._keeps_state
+        self._keeps_state = True
         self._node.start_scheduling()
         task, code = await self._wait_for_run()
         is_snapshot = self._job.task.spec.source.get("snapshot") == "require"
@@ -174,11 +181,10 @@ class Copier:
 
     async def _prepare_run(self) -> None:
         """Decide whether to continue, to run again or to start over."""
-        job, reader = self._job, self._node.find_task()
-        version, version_file = (
-            files.describe_source_files(job.task.spec.source.get("path")),
-            job.folder / "node/source",
-        )
+        job = self._job
+        reader = self._node.find_task()
+        version = files.describe_source_files(job.task.spec.source.get("path"))
+        version_file = job.folder / "node/source"
         is_changed = job.is_piped or not version_file.exists() or version_file.read_text() != version
         self._confirm_single_files()
         if reader is None:
@@ -309,7 +315,8 @@ class Copier:
 
     async def _start_over(self) -> None:
         """Start a run from the beginning of the source. It replaces the destinations, unless it upserts or appends."""
-        job, node = self._job, self._node
+        job = self._job
+        node = self._node
         generations = {sink.generation for sink in self._list_sinks()}
         means_to_replace = self._options.full_refresh or not job.adds_records
         means_to_replace |= self._is_incremental and not self._options.reload

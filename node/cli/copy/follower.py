@@ -45,10 +45,17 @@ class FollowDisplay(ProgressBars):
         continues: bool,
     ) -> None:
         super().__init__((), is_shown=False)
-        self._node, self._is_terminal, self._format_drop = node, is_terminal, format_drop
-        self._continues, self._stopped, self._deliver_files = continues, set[str](), deliver_files
-        self._started, self._status_at = time.time(), time.monotonic()
-        self._alerts, self._retried, self._loading = 0, "", set[str]()
+        self._node = node
+        self._is_terminal = is_terminal
+        self._format_drop = format_drop
+        self._continues = continues
+        self._stopped = set[str]()
+        self._deliver_files = deliver_files
+        self._started = time.time()
+        self._status_at = time.monotonic()
+        self._alerts = 0
+        self._retried = ""
+        self._loading = set[str]()
         self.position = ChangePosition(log=None)
         self.loaded: int | None = None
         """The records that the run had written when this call began to follow."""
@@ -64,7 +71,8 @@ class FollowDisplay(ProgressBars):
             self._print_event(f"warning: {text}")
         if retried and retried != self._retried:
             self._print_event(f"retrying: {retried}")
-        self._alerts, self._retried = len(self._node.alerts), retried
+        self._alerts = len(self._node.alerts)
+        self._retried = retried
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
             self._warn_about_slot(position)
             if position.at >= self._started:
@@ -100,10 +108,12 @@ class FollowDisplay(ProgressBars):
                 if name in tables and tables[name].live:
                     self._print_event(f"Loaded {name}")
         elif not loading:
-            self.loaded, is_new = written, self._loading or not self._continues
+            self.loaded = written
+            is_new = self._loading or not self._continues
             done = f"The first load is done: {written:,} rows" if is_new else "Continuing where the last call ended"
             self._print_event(f"{done}. Following changes; press Ctrl-C to stop.")
-        self._loading, self._stopped = loading, stopped
+        self._loading = loading
+        self._stopped = stopped
 
     def _print_event(self, text: str) -> None:
         print("\r\x1b[K" * self._is_terminal + translate_message(text), file=sys.stderr, flush=True)
@@ -179,7 +189,8 @@ class Follower(Copier):
 
     def _finish_run(self, task: Task, code: str) -> None:
         assert self._display is not None
-        known, rows = len(self.result.tables), self.result.rows
+        known = len(self.result.tables)
+        rows = self.result.rows
         super()._finish_run(task, code)
         position = find_change_position(self._node.open_task().live_task) or self._display.position
         sink = self._job.task.spec.sink[0]
@@ -192,4 +203,5 @@ class Follower(Copier):
             for name, state in sorted(position.tables.items())
         ]
         written = task.run.records.written if task.run else 0
-        self.result.rows, self.result.followed = rows + written, True
+        self.result.rows = rows + written
+        self.result.followed = True

@@ -89,7 +89,8 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
     table = {"name": "copy", "retry": dict(RETRY)} | table
     _export_secrets(draft)
-    source, sinks = table.get("source"), _list_sinks(table)
+    source = table.get("source")
+    sinks = _list_sinks(table)
     for section in (source, *sinks):
         if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
             is_moved = section is not source and "steps" not in table  # a step needs the file in its place
@@ -175,7 +176,8 @@ def _export_secrets(draft: DraftTask) -> None:
 
 
 def _list_sinks(table: Table) -> list[Table]:
-    sink, named = table.get("sink"), table.get("sinks")
+    sink = table.get("sink")
+    named = table.get("sinks")
     sinks = [*(sink if isinstance(sink, list) else [sink]), *(named.values() if isinstance(named, dict) else ())]
     return [sink for sink in sinks if isinstance(sink, dict)]
 
@@ -247,7 +249,8 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
 
 def _choose_shards(table: Table) -> int | None:
     """Choose enough shards for all cores, or one for a small file. None: the node's default of four."""
-    source, cores = table.get("source"), os.cpu_count() or 1
+    source = table.get("source")
+    cores = os.cpu_count() or 1
     file = files.to_local_path(source.get("path")) if isinstance(source, dict) else None
     with contextlib.suppress(OSError, ValueError):
         if file and file.is_file() and file.stat().st_size < SMALL_FILE_BYTES and "mode" not in table:
@@ -313,7 +316,8 @@ def lock_job(job: CopyJob) -> Iterator[None]:
 
 def configure_node(job: CopyJob) -> Config:
     """Return the configuration of the job's node. Installed connectors stay where `node.toml` has them."""
-    data, connectors = job.folder / "node", job.config.node.data_dir / "connectors"
+    data = job.folder / "node"
+    connectors = job.config.node.data_dir / "connectors"
     data.mkdir(mode=0o700, parents=True, exist_ok=True)
     if (job.config.exec.programs or connectors.is_dir()) and not (data / "connectors").is_symlink():
         (data / "connectors").symlink_to(connectors)

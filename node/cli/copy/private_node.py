@@ -83,7 +83,9 @@ class PrivateNode(NodeApp):
 
     def __init__(self, config: Config, registry: Registry, task: CheckedSpec, key: str) -> None:
         super().__init__(config, services=(TaskService, SettingService, ResourceService, CacheService, AlertCollector))
-        self._registry, self._task, self._key = registry, task, key
+        self._registry = registry
+        self._task = task
+        self._key = key
         self.request = hash_request(MESH_ID, key)
         self.changed = asyncio.Event()
 
@@ -94,14 +96,17 @@ class PrivateNode(NodeApp):
         self._roots = build_roots(self.config)
         self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
         self._open_storage(start)
-        self.core.scheduler.mesh_id, self.url = MESH_ID, ""
+        self.core.scheduler.mesh_id = MESH_ID
+        self.url = ""
         self._runner = await self._start_runner(stack)
-        self.health, self._ring = self._create_health(), KeyRing(start.cluster, self._data.path)
+        self.health = self._create_health()
+        self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = cast("Membership", None)  # only calls from other nodes and HTTP routes use it
         self._announce_node()
         self._host = self._build_host(start, self._runner)
         make_services(self._services, self._host)
-        self._store, background = TaskStore(self._host), BackgroundTasks()
+        self._store = TaskStore(self._host)
+        background = BackgroundTasks()
         stack.push_async_callback(background.stop)
         for service in self._host.services:
             background.spawn_task(service.run())

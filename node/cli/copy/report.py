@@ -27,7 +27,8 @@ class ProgressBars:
     """One bar for each table, on standard error. The bars disappear when the block ends."""
 
     def __init__(self, streams: "Sequence[InspectedStream]", *, is_shown: bool) -> None:
-        self._streams, self._progress = streams, _create_progress() if is_shown else None
+        self._streams = streams
+        self._progress = _create_progress() if is_shown else None
 
     def __enter__(self) -> Self:
         if (progress := self._progress) is not None:
@@ -143,7 +144,8 @@ def _count_rows(count: int) -> str:
 
 def print_summary(result: CopyResult) -> None:
     """Print the tables, the warnings and the totals on standard error, which keeps standard output for data."""
-    lines, tables = [], result.tables
+    lines = []
+    tables = result.tables
     if result.followed:
         lines += [f"{table.name} is stopped: {table.error}" for table in tables if table.error]
     elif len(tables) > 1:

@@ -31,7 +31,8 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
         path = Path(os.path.abspath(os.path.expanduser(table["path"])))  # noqa: PTH100, PTH111 -- links keep their names
         if path.is_relative_to(Path.cwd()):
             relative = str(path.relative_to(Path.cwd()))
-            roots["default"], table["path"] = Path.cwd(), f"default:{relative}" if ":" in relative else relative
+            roots["default"] = Path.cwd()
+            table["path"] = f"default:{relative}" if ":" in relative else relative
         else:
             roots[role] = Path("/", get_fixed_prefix(str(path)))
             table["path"] = f"{role}:{path.relative_to(roots[role])}"
@@ -40,7 +41,8 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
 
 def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> list[str]:
     """List what the user must do before the task runs on a mesh. Tables with a connection lose its address."""
-    steps, shortcuts = [], []
+    steps = []
+    shortcuts = []
     for root, folder in roots.items():
         declaration = f'declare [roots.{root}] path = "{folder}" in node.toml'
         steps.append(f"Start the node in {folder}, or {declaration}" if root == "default" else f"D{declaration[1:]}")
@@ -69,7 +71,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
 
 
 def _list_submit_steps(draft: DraftTask, file: Path) -> list[str]:
-    submit, run = f"Submit it: collect submit {shlex.quote(str(file))}", f"collect run {draft.table['name']} --wait"
+    submit = f"Submit it: collect submit {shlex.quote(str(file))}"
+    run = f"collect run {draft.table['name']} --wait"
     takeover = f"If `collect copy` has filled the sink, keep the task's name, and reload the sink: {run} --full-refresh"
     if draft.table.keys() & {"schedule", "after"}:
         return [submit, f"Start the first run now: {run}", takeover]

@@ -76,7 +76,8 @@ def run_copies(
             (_copy_addresses if arguments.sink else _copy_task_file)(arguments, options, scratch, result)
     except CommandError as error:
         message = "\n".join(translate_message(line, has_file=not arguments.sink) for line in str(error).split("\n"))
-        code, reason = error.code, error.reason if isinstance(error, CopyFailed) else "usage"
+        code = error.code
+        reason = error.reason if isinstance(error, CopyFailed) else "usage"
         result.error = CopyFailure(code=reason, message=message)
     if result.error is None and (failed := [table.name for table in result.tables if table.error]):
         result.error = CopyFailure(code="tables", message=f"not copied: {', '.join(failed)}")
@@ -137,7 +138,8 @@ def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
 
 def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Copy from one address to another. Ask for a password if a server refuses the login."""
-    registry, piped = Registry.from_entry_points(), None
+    registry = Registry.from_entry_points()
+    piped = None
     connections = _resolve_addresses(arguments)
     if _is_pipe(arguments.source):
         suffix = "".join(split_suffix(arguments.source))
@@ -172,7 +174,8 @@ def _is_pipe(address: str) -> bool:
 
 
 def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
-    name, registry = arguments.source, Registry.from_entry_points()
+    name = arguments.source
+    registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
     if arguments != CopyArguments(source=name, sink="", settings=arguments.settings):

@@ -72,7 +72,8 @@ def _confirm_and_repair(job: CopyJob, comparison: Comparison, rate: float | None
 
 async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
     """Run the jobs that a companion would have, one after the other. The task has the id that its copy had."""
-    spec, targets = job.task.spec, (files.find_target(table.get("path")) for table in job.task.spec.sink)
+    spec = job.task.spec
+    targets = (files.find_target(table.get("path")) for table in job.task.spec.sink)
     sinks = [
         table | ({"path": files.to_node_path(target)} if target else {})
         for table, target in zip(spec.sink, targets, strict=True)

@@ -163,7 +163,8 @@ def _label_stream(results: Sequence[DiffResult], result: DiffResult, stream: Str
 
 def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
     sizes = [f"{stream.rows:,}" for _, stream in streams]
-    label_width, size_width = max((len(label) for label, _ in streams), default=0), max(map(len, sizes), default=0)
+    label_width = max((len(label) for label, _ in streams), default=0)
+    size_width = max(map(len, sizes), default=0)
     for (label, stream), size in zip(streams, sizes, strict=True):
         unit = "row " if stream.rows == 1 else "rows"
         yield f"{label:<{label_width}}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"

@@ -170,7 +170,8 @@ async def send_each_spec(
     specs: Specs, send: Callable[[dict[str, Any]], Awaitable[T]]
 ) -> tuple[list[T], list[CommandError]]:
     """Call `send` for each task, and return the results and the refusals. A refusal does not stop the others."""
-    results, refused = list[T](), list[CommandError]()
+    results = list[T]()
+    refused = list[CommandError]()
     for label, spec in specs:
         try:
             results.append(await send(spec))
@@ -193,7 +194,8 @@ async def _apply_spec(client: AsyncClient, spec: dict[str, Any], *, reload: bool
 
 
 def _print_task_changes(before: Task, after: Task) -> None:
-    name, changes = sanitize_text(after.name or after.id), diff_specs(before.spec, after.spec)
+    name = sanitize_text(after.name or after.id)
+    changes = diff_specs(before.spec, after.spec)
     for line in format_changes(changes):
         print(f"{name}: {line}")
     if not changes:

@@ -280,7 +280,8 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
     async def apply_to_each_task(client: AsyncClient) -> tuple[list[Task], list[str]]:
-        done, refused = list[Task](), list[str]()
+        done = list[Task]()
+        refused = list[str]()
         if request.deadline is not None:
             await _require_local_runs(client, ids, request)
         for ref in ids:
@@ -365,7 +366,9 @@ def _split_arguments(arguments: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _control_by_filter(request: ControlRequest) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
-    action, selection, endpoint = request.action, request.selection, request.endpoint
+    action = request.action
+    selection = request.selection
+    endpoint = request.endpoint
     filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
     if not selection.yes:
         page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))

@@ -82,7 +82,9 @@ class LogPrinter:
     """Prints each entry once. It compares entries instead of times, because the clocks of nodes differ."""
 
     def __init__(self, level: LogLevel, tail: int | None, output: Output) -> None:
-        self._levels, self._tail, self._output = LEVELS[LEVELS.index(level) :], tail, output
+        self._levels = LEVELS[LEVELS.index(level) :]
+        self._tail = tail
+        self._output = output
         self._seen = Counter[tuple[Any, ...]]()
         self._notices: list[str] = []
         self._has_header = False
@@ -95,7 +97,8 @@ class LogPrinter:
 
     def print_new_entries(self, entries: Sequence[LogEntry]) -> None:
         notices = [entry.text for entry in entries if not entry.at]
-        seen, new = Counter[tuple[Any, ...]](), []
+        seen = Counter[tuple[Any, ...]]()
+        new = []
         for entry in entries:
             seen[key := msgspec.structs.astuple(entry)] += 1
             if entry.at and entry.level in self._levels and seen[key] > self._seen[key]:

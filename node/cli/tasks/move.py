@@ -13,7 +13,8 @@ from node.cli.failures import FAILED, OK, CommandError, UsageError, sanitize_tex
 from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, Ref, Tenant, call_mesh
 
-POLL_INTERVAL, STOP_TIMEOUT = 0.2, 120.0
+POLL_INTERVAL = 0.2
+STOP_TIMEOUT = 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""
 
 

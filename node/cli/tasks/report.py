@@ -127,7 +127,8 @@ def _sum_shards(shards: Sequence[Shard]) -> dict[str, Any]:
 
 
 def _format_report_sections(result: RunReport) -> Iterable[str]:
-    records, times = result.run.records, {"waited": result.waited, "took": result.took, "usually": result.usual}
+    records = result.run.records
+    times = {"waited": result.waited, "took": result.took, "usually": result.usual}
     yield format_pairs(
         {
             "task": result.task,

@@ -102,7 +102,9 @@ def list_tasks(
 
 async def _fetch_tasks(client: AsyncClient, limit: int, filters: dict[str, Any]) -> TaskPage:
     """Fetch at most `limit` tasks, or all for 0, and join the pages into one."""
-    tasks, missing, cursor = list[Task](), list[str](), None
+    tasks = list[Task]()
+    missing = list[str]()
+    cursor = None
     while True:
         size = min(PAGE_SIZE, limit - len(tasks)) if limit else PAGE_SIZE
         page = await client.list_tasks(**filters, limit=size, cursor=cursor)
@@ -315,7 +317,8 @@ def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, cause:
 
 
 async def _fetch_letters(client: AsyncClient, ref: str, tenant: str | None) -> list[DeadLetterItem]:
-    letters, cursor = list[DeadLetterItem](), None
+    letters = list[DeadLetterItem]()
+    cursor = None
     while True:
         page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE_SIZE)
         letters += page.items

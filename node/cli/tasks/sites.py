@@ -191,7 +191,8 @@ def label_site(
         if unknown := [key for key in remove if key not in before.labels]:
             known = _format_labels(before) or "none"
             raise UsageError(sanitize_text(f"{name} has no label with the key {unknown[0]!r}; its labels: {known}"))
-        after, selectors = before.labels | changes, {}
+        after = before.labels | changes
+        selectors = {}
         for task in before.tasks:
             selectors[task.name] = (await client.get_task(task.task)).spec["sites"]
         return [task for task, wanted in selectors.items() if not wanted.items() <= after.items()]
@@ -278,7 +279,8 @@ async def fetch_site_summaries(client: AsyncClient, tasks: Iterable[Task]) -> No
     for task in tasks:
         if "sites" in task.spec:
             read = await client.get_task(task.id)
-            task.sites, task.warnings = read.sites, list(dict.fromkeys([*task.warnings, *read.warnings]))
+            task.sites = read.sites
+            task.warnings = list(dict.fromkeys([*task.warnings, *read.warnings]))
 
 
 def confirm_unassignment(tasks: Sequence[str], sites: Sequence[str], *, yes: bool) -> None:

@@ -34,7 +34,8 @@ from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
 from state.envelope import chunk_by_size
 
-MAX_BULK_LINES, MAX_BULK_BYTES = 5000, 8 << 20
+MAX_BULK_LINES = 5000
+MAX_BULK_BYTES = 8 << 20
 """The most lines and bytes in one bulk request."""
 
 OUTCOME_TEXTS = {
@@ -165,7 +166,8 @@ def _submit_bulk_file(
 
 def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (lines before, lines) for each request. Empty lines are kept, so that line numbers match the file."""
-    first, min_size = 0, MAX_BULK_BYTES // MAX_BULK_LINES
+    first = 0
+    min_size = MAX_BULK_BYTES // MAX_BULK_LINES
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
             lines = (raw.rstrip(b"\r\n") for raw in file)

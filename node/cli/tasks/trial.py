@@ -141,7 +141,8 @@ async def open_job(
     from plugins.registry import Registry
 
     rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)
-    web, roots = SessionPool(rules), build_roots(config)
+    web = SessionPool(rules)
+    roots = build_roots(config)
     sandboxes = Sandboxes(roots, rules)
     host = PluginHost(
         registry=Registry.from_entry_points(),

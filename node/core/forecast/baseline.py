@@ -35,7 +35,8 @@ class Baseline:
     """An unusual value differs from the expected value by more than `min_delta`, and by more than `min_ratio` of it."""
 
     def __init__(self, *, min_delta: float, min_ratio: float) -> None:
-        self._min_delta, self._min_ratio = min_delta, min_ratio
+        self._min_delta = min_delta
+        self._min_ratio = min_ratio
         self._seasons: dict[Season, list[float]] = {}
         self._shift = 0.0
         self._levels: list[float] = []

@@ -154,8 +154,10 @@ class PastRuns:
             or fact.generation != self.effective.generation
         ):
             return []
-        spec, first = self.effective.spec, self.last_good is None
-        self.last_good, self.metrics = fact, measure_run(fact, errors)
+        spec = self.effective.spec
+        first = self.last_good is None
+        self.metrics = measure_run(fact, errors)
+        self.last_good = fact
         anomalies = list(self._schemas.detect_changes(fact.streams)) or (
             [] if first else list(_report_new_fields(fact))
         )
@@ -231,7 +233,8 @@ def _report_new_fields(fact: RunFact) -> Iterator[Anomaly]:
 
 
 def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
-    max_records, deadline = spec.expect.max_records, spec.expect.deadline
+    max_records = spec.expect.max_records
+    deadline = spec.expect.deadline
     if max_records is not None and fact.totals.read > max_records:
         yield Anomaly(
             "too many records", f"{format_count(fact.totals.read, 'record')}, but expect.max_records is {max_records:,}"

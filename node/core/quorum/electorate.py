@@ -47,7 +47,8 @@ class Electorates:
 
     def __init__(self, me: NodeId, *, replicas: int, slots: int) -> None:
         self.me = me
-        self._replicas, self._slots = replicas, slots
+        self._replicas = replicas
+        self._slots = slots
         self.active: list[Electorate] = []
         self.settled = False
         self.forgotten: set[NodeId] = set()
@@ -118,7 +119,8 @@ class Electorates:
                 candidates.setdefault(candidate.id, candidate)
         wanted = tuple(sorted(c for c in candidates.values() if c.weight > 0 and c.id not in self.forgotten))
         if wanted != self._wanted:
-            self._wanted, self._wanted_since = wanted, now
+            self._wanted = wanted
+            self._wanted_since = now
         same = bool(self.active) and wanted == self.active[-1].candidates
         full = len(self.active) >= MAX_ELECTORATES and not self.members - self.forgotten - {self.me} <= alive
         if same or not wanted or now < self._wanted_since + wait or full:

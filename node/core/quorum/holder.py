@@ -30,7 +30,9 @@ class SlotLeases:
     """
 
     def __init__(self, me: NodeId, boot: Boot, ttl: float, rng: random.Random, propose: Propose) -> None:
-        self.me, self.boot, self.ttl = me, boot, ttl
+        self.me = me
+        self.boot = boot
+        self.ttl = ttl
         self.wanted: Collection[int] = ()
         self._rng = rng
         self._propose = propose

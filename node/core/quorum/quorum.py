@@ -21,7 +21,8 @@ from state.replication.messages import Send
 
 EXCHANGE_INTERVAL = 0.5
 """Seconds between two queries to members that have not confirmed the newest electorate."""
-FORGET_INTERVAL, FORGET_AFTER = 600.0, 3600.0
+FORGET_INTERVAL = 600.0
+FORGET_AFTER = 3600.0
 """Seconds between two searches for unused locks, and for which a lock must be unused to be forgotten."""
 MAX_TRIES = 8
 """How often one request is repeated with a larger epoch."""
@@ -58,7 +59,9 @@ class QuorumLeases:
         rng: random.Random,
         founded: bool = False,
     ) -> None:
-        self.me, self.boot, self.config = me, boot, config
+        self.me = me
+        self.boot = boot
+        self.config = config
         self.electorates = Electorates(me, replicas=replicas, slots=slots)
         self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
@@ -304,7 +307,8 @@ class QuorumLeases:
         self._settle_electorates()
 
     def _settle_electorates(self) -> None:
-        electorates, had_settled = self.electorates, self.electorates.settled
+        electorates = self.electorates
+        had_settled = self.electorates.settled
         confirmed = electorates.needs_confirmation and not electorates.list_unconfirmed_members()
         majority_lost = confirmed and electorates.majority_forgotten
         if electorates.try_drop_old_electorates(self.now, self.config.stable_after):
@@ -370,6 +374,7 @@ class QuorumLeases:
         self._deferred_replies = [deferred for deferred in self._deferred_replies if deferred[0] > self._saved_batch]
         out += self._outbox
         self._outbox = []
-        requests, self._vote_requests = self._vote_requests, {}
+        requests = self._vote_requests
+        self._vote_requests = {}
         out += [Send(node, messages.VoteRequests(self.electorates.version, items)) for node, items in requests.items()]
         return out

@@ -70,7 +70,9 @@ class VotingRound:
 
     def restart_with_epoch(self, number: int, epoch: int, now: float) -> None:
         """Ask again, with a larger epoch."""
-        self.number, self.sent, self.retries = number, now, self.retries + 1
+        self.number = number
+        self.sent = now
+        self.retries = self.retries + 1
         self.token = (epoch, *self.token[1:])
         self._contacted.clear()
         self.replies.clear()

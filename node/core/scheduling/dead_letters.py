@@ -178,7 +178,8 @@ def _parse_step_number(position: object) -> int:
 
 def find_letters_failed_again(request: RunRequest, reported: Iterable[DeadLetter]) -> set[str]:
     """Return the ids of the dead letters that failed again in a replay. Their positions are their numbers, from 1."""
-    originals, failed_ids = request.letters, set()
+    originals = request.letters
+    failed_ids = set()
     for letter in reported:
         index = letter.position[0] if isinstance(letter.position, list | tuple) else letter.position
         if isinstance(index, int) and 1 <= index <= len(originals):

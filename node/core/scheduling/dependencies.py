@@ -84,7 +84,8 @@ def find_triggered_run(
     if upstream.problem or list_awaited_tasks(group, facts, desired, upstream):
         return None
     ms = max(task.finished_ms for task in upstream.tasks)
-    instant, last = format_run_instant(ms), max(facts.runs, default="")
+    instant = format_run_instant(ms)
+    last = max(facts.runs, default="")
     if f"{instant}{_TRIGGERED}{ms}" <= last:  # run ids must sort by age
         with contextlib.suppress(ValueError):  # an imported run may have any id
             instant = format_run_instant(int(dt.datetime.fromisoformat(last[: len(instant)]).timestamp() + 1) * 1000)

@@ -56,13 +56,17 @@ class _JobLease:
     __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token")
 
     def __init__(self, job: Job, owner: NodeId, changed_at: float) -> None:
-        self.job, self.owner, self.token, self.at = job, owner, job.token, changed_at
+        self.job = job
+        self.owner = owner
+        self.token = job.token
+        self.at = changed_at
         self.stopping = self.diverged = False
         self.positions = deque([job.resume], MAX_POSITIONS)
 
     def renew(self, job: Job, owner: NodeId) -> None:
         """Take over the owner and token of a job that was leased again while it runs, by any steward."""
-        self.owner, self.token = owner, job.token
+        self.owner = owner
+        self.token = job.token
         self.diverged = job.resume not in self.positions
 
     def filter_position(self, report: JobReport) -> JobReport:
@@ -273,7 +277,8 @@ class Executor:
         """Handle the runner's report on a bundle. Returns the successes that this node's steward must record at
         once.
         """
-        bundle, successes = report.bundle, []
+        bundle = report.bundle
+        successes = []
         members, owner, _ = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
         for counts, keys in report.done:
             for key in [key for key in keys if key not in members]:
@@ -398,5 +403,6 @@ class Executor:
             for owner, reports in self._outbox.items():
                 self._effects.append(Send(owner, messages.Reports(reports, share)))
             self._outbox.clear()
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects, local

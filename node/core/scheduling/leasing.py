@@ -189,7 +189,8 @@ class Leasing:
         }
 
     def _explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
-        live, members = self.scheduler.ownership.get_live_nodes(), self.scheduler.ownership.members
+        live = self.scheduler.ownership.get_live_nodes()
+        members = self.scheduler.ownership.members
         drained = {node for node, member in members.items() if not member.meta.weight}
         return {
             node: ([] if node in live else ["is not alive"])
@@ -203,7 +204,8 @@ class Leasing:
             return None
         sides = self.split_needs(needs)
         blocked = [index for index, side in enumerate(sides) if not self._list_matching_nodes(side)]
-        whole, parts = self._summarize_objections(needs), [self._summarize_objections(sides[name]) for name in blocked]
+        whole = self._summarize_objections(needs)
+        parts = [self._summarize_objections(sides[name]) for name in blocked]
         if needs.has_placed_sides or (len(blocked) < len(sides) and parts != [whole]):
             sinks = [f"for its sink{f' {number}' * (len(sides) > 2)}, " for number in range(1, len(sides))]
             labels = ["for its source, " * bool(sinks), *sinks]
@@ -269,8 +271,10 @@ class Leasing:
         """Lease what can be leased now."""
         if self.scheduler.rates_changed:
             self._send_rates()
-        self._loads, self._still_parking = None, False
-        assigned, parked = 0, self.scheduler.backlog.parked_count
+        self._loads = None
+        self._still_parking = False
+        assigned = 0
+        parked = self.scheduler.backlog.parked_count
         for _ in range(MAX_ITEMS_PER_PASS):
             if not self.scheduler.backlog.has_waiting:
                 return
@@ -297,13 +301,15 @@ class Leasing:
 
         Otherwise a tenant whose jobs never end could keep all others out.
         """
-        heads, now = self.scheduler.backlog.peek_item_per_tenant(), self.scheduler.now
+        heads = self.scheduler.backlog.peek_item_per_tenant()
+        now = self.scheduler.now
         self._waiting_since = {tenant: self._waiting_since.get(tenant, now) for tenant in heads}
         starved = [tenant for tenant in heads if now - self._waiting_since[tenant] >= STARVED_AFTER]
         served = self._executor.collect_tenants() if starved and not self._executor.paused else set()
         for tenant in starved:
             if served and tenant not in served:
-                self._own_credit, self._loads = Credit(1, 1), None
+                self._own_credit = Credit(1, 1)
+                self._loads = None
                 self._assign_backlog_item(heads[tenant])
 
     def _should_lease_short_jobs(self, node_credits: list[Credit]) -> bool:
@@ -318,7 +324,8 @@ class Leasing:
 
     def _send_rates(self) -> None:
         """Tell executors the new rates of their jobs."""
-        tasks, self.scheduler.rates_changed = self.scheduler.rates_changed, {}
+        tasks = self.scheduler.rates_changed
+        self.scheduler.rates_changed = {}
         for task in tasks.values():
             for node, rates in task.update_shard_rates().items():
                 if task.run is not None:
@@ -395,7 +402,8 @@ class Leasing:
         return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
 
     def _assign_task(self, task: LiveTask) -> int:
-        run, shard = task.run, task.find_leasable_shard(self.scheduler.now)
+        run = task.run
+        shard = task.find_leasable_shard(self.scheduler.now)
         if run is not None and shard is run.step and run.phase == "plan" and not run.origin:
             before = run.since, run.ranges
             set_starting_point(self.scheduler, task, run)  # again: the other side of a partition may have begun it
@@ -415,7 +423,9 @@ class Leasing:
 
     def _lease_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
         run.token = self.scheduler.ensure_claim(task.id.slot)
-        shard.state, shard.node, shard.leased_at = "leased", node, self.scheduler.now
+        shard.state = "leased"
+        shard.node = node
+        shard.leased_at = self.scheduler.now
         self.scheduler.unrecorded[task.id] = task
         if self._loads is not None:
             self._loads[node] += 1

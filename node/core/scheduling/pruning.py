@@ -27,7 +27,8 @@ Ordered = TypeVar("Ordered", int, str)
 
 def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
     """Return the runs before the last `keep`, but only once a quarter more pile up: each summary is written in full."""
-    runs, shards = task.facts.runs, 0
+    runs = task.facts.runs
+    shards = 0
     names = sorted(runs, reverse=True)
     for count, name in enumerate(names[:keep]):
         if (shards := shards + len(runs[name].ended)) > MAX_KEPT_SHARDS:
@@ -70,7 +71,8 @@ def find_late_unfinished_runs(task: TaskFacts) -> list[str]:
 
 def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -> list[tuple[str | None, str, Fact]]:
     """Return the facts that replace these runs and all earlier summaries."""
-    task_facts, before = live_task.facts, live_task.facts.summaries
+    task_facts = live_task.facts
+    before = live_task.facts.summaries
     old = TaskFacts(summaries=before, runs={name: task_facts.runs[name] for name in names})
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
     summary = replace(
@@ -99,7 +101,9 @@ def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordere
 def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
     """Count the old runs. Both sides of a partition run the same schedule, so only the side with more runs counts."""
     base = merge.pick_largest_summary(old_runs) or RunSummary()
-    states, totals, due_ms = Counter(base.states), base.totals, base.due_ms
+    states = Counter(base.states)
+    totals = base.totals
+    due_ms = base.due_ms
     requested = _merge_by_max(summary.requested for summary in old_runs.summaries)
     for name, run in old_runs.runs.items():
         if (fact := merge.pick_run_fact(run.facts)) is None or is_run_pruned([base], name):
@@ -140,7 +144,8 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
 
 def _attach_letters(live_task: LiveTask, summary: RunSummary) -> RunSummary:
     """Note which dead letters outlive their run: those still listed. A writer may add or erase some in its last run."""
-    task_facts, listed = live_task.facts, merge.list_dead_letters(live_task.facts)
+    task_facts = live_task.facts
+    listed = merge.list_dead_letters(live_task.facts)
     runs = dict.fromkeys(summary.through.values(), 0) | Counter(run for run, _ in listed if run <= summary.last)
     past = {letter for run, letter in task_facts.collect_letters() if run <= summary.last}
     stored = {letter for run, letter in task_facts.collect_letters() if run in runs or run > summary.last}

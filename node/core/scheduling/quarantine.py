@@ -32,14 +32,16 @@ def reset_crashes_on_progress(run: LiveRun, shard: LiveShard, report: JobReport)
     """Reset the count if a job that has lost its worker before has now made progress."""
     advanced = report.position is not None and report.position != shard.position
     if shard.code == WORKER_DIED and (advanced or report.state in ("done", "planned")):
-        run.crashes, run.facts_dirty = 0, True
+        run.crashes = 0
+        run.facts_dirty = True
 
 
 def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: LiveShard) -> bool:
     """Count a hang or crash of this shard. Returns True if the task is quarantined for it."""
     if task.desired.quarantine:  # the report was already on its way
         return True
-    run.crashes, run.facts_dirty = run.crashes + 1, True
+    run.crashes = run.crashes + 1
+    run.facts_dirty = True
     if run.crashes < MAX_CRASHES or task.is_cancelled(run.request):
         return False
     run.crashes = shard.stalled_attempts = 0  # after a resume, the task gets all its attempts again

@@ -145,7 +145,8 @@ class Backlog:
 
     def set_limits(self, limits: Mapping[str, int], items: Iterable[BacklogItem]) -> None:
         """Replace the limits. `items`: all items that may have leased jobs now."""
-        self.limits, self._served = limits, {tenant: set() for tenant in limits}
+        self.limits = limits
+        self._served = {tenant: set() for tenant in limits}
         for item in items if limits else ():
             self.track_leases(item)
 
@@ -211,7 +212,8 @@ class Backlog:
         self._lanes[short].remove(item, level)
 
     def unpark_all_items(self) -> None:
-        parked, self._parked = self._parked, []
+        parked = self._parked
+        self._parked = []
         for item in parked:
             item.queued = False
             self.push(item)
@@ -230,7 +232,10 @@ class BulkGroup:
     __slots__ = ("batch", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "tenant")
 
     def __init__(self, slot: int, batch: str, tenant: str, priority: int, indices: Iterable[int]) -> None:
-        self.slot, self.batch, self.tenant, self.priority = slot, batch, tenant, priority
+        self.slot = slot
+        self.batch = batch
+        self.tenant = tenant
+        self.priority = priority
         self.pending = array("I", indices)
         self.leased: dict[int, tuple[NodeId, float]] = {}
         self.needs: TaskRequirements | None = None

@@ -155,8 +155,11 @@ class ResultRecorder:
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record a success as if each member of the bundle had sent its own report."""
-        keys, counts, token = success.keys, success.counts, success.token
-        task_id, indices = parse_task_id(keys[0].task), parse_task_indices([key.task for key in keys])
+        keys = success.keys
+        counts = success.counts
+        token = success.token
+        task_id = parse_task_id(keys[0].task)
+        indices = parse_task_indices([key.task for key in keys])
         assert task_id is not None
         groups = self.scheduler.bulk.get((task_id.slot, task_id.batch), ())
         others = dict(zip(indices, keys, strict=True))
@@ -215,7 +218,9 @@ class ResultRecorder:
         run.throughput.add_records(0 if read is None else max(0, shard.totals.read - read), self.scheduler.wall_ms)
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        counts, base, before = report.counts, shard.base, shard.totals
+        counts = report.counts
+        base = shard.base
+        before = shard.totals
         written = (
             base.written + counts.written if report.initial_records is None else report.initial_records + counts.written
         )
@@ -223,14 +228,17 @@ class ResultRecorder:
             return  # a later report has arrived first
         if report.position is not None:
             shard.position = report.position
-        shard.reached, shard.spent = report.reached, report.spent
-        skipped, dead = base.skipped + counts.skipped, base.dead + counts.dead
+        shard.reached = report.reached
+        shard.spent = report.spent
+        skipped = base.skipped + counts.skipped
+        dead = base.dead + counts.dead
         read = max(base.read + counts.read, written + skipped + dead)
         drops = model.merge_drop_counts(base.drops, counts.drops)
         fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
         changed = model.merge_drop_counts(base.changed, counts.changed)
         changes = model.merge_schema_changes(before.schema_changes, counts.schema_changes)
-        size, warnings = base.bytes + counts.bytes, model.merge_schema_changes(before.warnings, counts.warnings)
+        size = base.bytes + counts.bytes
+        warnings = model.merge_schema_changes(before.warnings, counts.warnings)
         names = before.names
         if counts.names:  # only what no shard has reported, as thousands of shards repeat them
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
@@ -269,13 +277,15 @@ class ResultRecorder:
             return
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
-        node, warnings = run.step.node or "", report.counts.warnings
+        node = run.step.node or ""
+        warnings = report.counts.warnings
         plan = RunPlan(
             run.token, shards, node, report.notes, report.schema, [*report.stream_plans], warnings, report.counts.names
         )
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
-            run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
+            run.since = (report.since.value, report.since.inclusive)
+            run.facts_dirty = True
         run.phase = "wait"
         run.step.state = "succeeded"
         run.published_plan = report if report.published else None
@@ -283,14 +293,17 @@ class ResultRecorder:
 
     def finish_published_plan(self, task: LiveTask, run: LiveRun) -> None:
         """End a run that its plan has published already. Call it when the run has its shards."""
-        report, run.published_plan = run.published_plan, None
+        report = run.published_plan
+        run.published_plan = None
         if report is None or run.phase != "shards" or [*run.shards] != [report.plans[0].key]:
             return
-        (shard,), planned = run.shards.values(), report.plans[0]
+        (shard,) = run.shards.values()
+        planned = report.plans[0]
         if shard.state == "pending" and hash_position([shard.plan.start, shard.plan.end]) == hash_position(
             [planned.start, planned.end]
         ):
-            shard.state, shard.node = "leased", run.step.node
+            shard.state = "leased"
+            shard.node = run.step.node
             self._apply_report(task, run, shard, msgspec.structs.replace(report, state="done"))
             if run.step.key == "publish":
                 self._handle_shard_success(task, run, run.step)
@@ -322,7 +335,9 @@ class ResultRecorder:
             self.awaiting_write[barrier] = tasks
 
     def _handle_shard_success(self, task: LiveTask, run: LiveRun, shard: LiveShard) -> None:
-        shard.state, shard.error, shard.code = "succeeded", "", ""
+        shard.state = "succeeded"
+        shard.error = ""
+        shard.code = ""
         if run.loaded is not None:
             self.finish_run(task, run, run.loaded.state)
             return
@@ -353,12 +368,14 @@ class ResultRecorder:
         self._advance_run(task, run)
 
     def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        shard.error, shard.code = report.error, report.code
+        shard.error = report.error
+        shard.code = report.code
         shard.count_failure(self.scheduler.now, throttled=report.give_up_after is not None)
         retry = self.scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
         if quarantined or _should_retry_shard(shard, report, retry, self.scheduler.now):
-            attempt, exact = shard.throttled_attempts or shard.stalled_attempts or 1, report.give_up_after is not None
+            attempt = shard.throttled_attempts or shard.stalled_attempts or 1
+            exact = report.give_up_after is not None
             delay = compute_retry_delay(retry, attempt, self.scheduler.rng, after=report.after, exact=exact)
             shard.release()
             shard.attempt += 1
@@ -372,7 +389,8 @@ class ResultRecorder:
             self._advance_run(task, run)
             return
         shard.state = "failed"
-        run.error, run.sink_generation = report.error, report.sink_generation
+        run.error = report.error
+        run.sink_generation = report.sink_generation
         if shard is run.step:
             self.finish_run(task, run, "failed", error=report.error)
             return
@@ -403,7 +421,8 @@ class ResultRecorder:
 
     def _finish_streams(self, task: LiveTask, run: LiveRun, stream_runs: RunStreams) -> None:
         """End a run of several streams. It is partial if some of them have failed, and failed if all have."""
-        error, run.published = stream_runs.describe_failures(), bool(stream_runs.list_published_streams())
+        error = stream_runs.describe_failures()
+        run.published = bool(stream_runs.list_published_streams())
         run.sink_generation = None  # each stream has its own generations
         failure_state = "partial" if run.published else "failed"
         self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
@@ -465,7 +484,8 @@ class ResultRecorder:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
         if self._bulk_dirty:
             self._flush_bulk_outcomes()
-        unrecorded, self.scheduler.unrecorded = self.scheduler.unrecorded, {}
+        unrecorded = self.scheduler.unrecorded
+        self.scheduler.unrecorded = {}
         for task in unrecorded.values():
             if (run := task.run) is None:
                 continue
@@ -477,7 +497,8 @@ class ResultRecorder:
             self._next_progress = self.scheduler.now + PROGRESS_INTERVAL
         self._progressed |= unrecorded
         if self.scheduler.now >= self._next_progress:
-            progressed, self._progressed = self._progressed, {}
+            progressed = self._progressed
+            self._progressed = {}
             for task in progressed.values():
                 if task.run is not None:
                     self._record_progress(task, task.run)

@@ -101,10 +101,15 @@ class LiveRun:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
         self.has_begun = True
         if (fact := merge.pick_run_fact(facts.facts)) is not None:
-            self.started_ms, self.scheduled_ms = fact.started_ms, fact.scheduled_ms
-            self.origin, self.since, self.ranges = fact.origin, fact.since, list(fact.ranges)
-            self.generation, self.crashes = fact.generation, fact.crashes
-            self.load_ms, self.upstream = fact.load_ms or fact.started_ms, fact.upstream
+            self.started_ms = fact.started_ms
+            self.scheduled_ms = fact.scheduled_ms
+            self.origin = fact.origin
+            self.since = fact.since
+            self.ranges = list(fact.ranges)
+            self.generation = fact.generation
+            self.crashes = fact.crashes
+            self.load_ms = fact.load_ms or fact.started_ms
+            self.upstream = fact.upstream
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
             self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings)
@@ -117,13 +122,16 @@ class LiveRun:
         self.letter_count = len([i for i in facts.letters if i not in facts.cleared])
         self.advance_phase()
         if fact is not None and fact.loaded is not None:
-            self.published, self.cursor = fact.published, fact.cursor
+            self.published = fact.published
+            self.cursor = fact.cursor
             self.begin_steps(fact.loaded)
         self.maybe_published = self.phase == "publish"
 
     def begin_steps(self, loaded: model.FinishedLoad) -> None:
         """Move on to the task's `[[steps]]`. A run that only retries them has no shards."""
-        self.loaded, self.phase, self.facts_dirty = loaded, "steps", True
+        self.loaded = loaded
+        self.phase = "steps"
+        self.facts_dirty = True
         self.step = LiveShard(PlannedShard("steps"), "steps")
         if not self.published:
             self.shards = ShardSet()
@@ -135,7 +143,8 @@ class LiveRun:
         streams: Sequence[StreamPlan] = (),
         warnings: tuple[str, ...] = (),
     ) -> None:
-        self.shards, self.schema = ShardSet(shards), schema
+        self.shards = ShardSet(shards)
+        self.schema = schema
         if warnings:
             self.shards.add_totals(Totals(warnings=warnings))
         self.phase = "shards"
@@ -169,7 +178,8 @@ class LiveRun:
 
         The ledger keeps their ends. A steward that takes over therefore publishes, and finds the loss again.
         """
-        before, self.shards = self.shards, ShardSet(shard.plan for shard in self.shards.values())
+        before = self.shards
+        self.shards = ShardSet(shard.plan for shard in self.shards.values())
         self.shards.add_totals(Totals(warnings=before.sum_totals().warnings))
         for key, shard in self.shards.items():
             if key in lost:
@@ -177,7 +187,8 @@ class LiveRun:
                 shard.totals = Totals(fields=before[key].totals.fields)
             else:
                 shard.restore_outcome(before[key].to_ended_shard(self.token, before[key].at_ms))
-        self.phase, self.step.state = "shards", "failed"
+        self.phase = "shards"
+        self.step.state = "failed"
         self.repeats += 1
 
     def explain_publish_blocker(self) -> str:

@@ -247,7 +247,9 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     run.origin = (fact.origin if fact is not None else "") or origin
     if before is None or fact is None:
         return
-    run.since, run.ranges, run.generation = fact.since, list(fact.ranges), fact.generation
+    run.since = fact.since
+    run.ranges = list(fact.ranges)
+    run.generation = fact.generation
     run.load_ms = fact.load_ms or fact.started_ms
     plan = merge.pick_plan(before)
     if plan and not run.solo:
@@ -429,7 +431,8 @@ def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | N
         return None
     if has_streams:
         return _find_stream_positions(task) or None
-    runs, reset = task.facts.runs, task.desired.reset_generation
+    runs = task.facts.runs
+    reset = task.desired.reset_generation
     for name in sorted(runs.keys() - task.replay_runs, reverse=True):
         if (fact := merge.pick_run_fact(runs[name].facts)) is not None and fact.published:
             if fact.generation < reset:

@@ -85,7 +85,9 @@ class LiveShard:
         get further too.
         """
         if self.position != self._failed_position or not self.stalled_attempts + self.throttled_attempts:
-            self.stalled_attempts, self.throttled_attempts, self.stuck_since = 0, 0, now
+            self.stalled_attempts = 0
+            self.throttled_attempts = 0
+            self.stuck_since = now
         self._failed_position = self.position
         if throttled:
             self.throttled_attempts += 1
@@ -105,30 +107,35 @@ class LiveShard:
 
     def resume_from_shard(self, ended: EndedShard) -> None:
         """Continue where the shard of an earlier run has stopped."""
-        self.position, self.max_cursor = ended.position, ended.max_cursor
+        self.position = ended.position
+        self.max_cursor = ended.max_cursor
         self.base = self.totals = ended.totals
         if ended.position is not None or ended.totals != _ZERO_TOTALS:
             self._mark_begun()
 
     def restore_progress(self, progress: ShardProgress) -> None:
         self._mark_begun()
-        self.attempt, self.position = progress.attempt, progress.position
+        self.attempt = progress.attempt
+        self.position = progress.position
         self.stalled_attempts = 0 if progress.position is not None else progress.attempt - 1
         self._failed_position = progress.position
         self.base = self.totals = _trim_to_committed_totals(progress.totals)
-        self.error, self.code, self.max_cursor, self.at_ms = (
-            progress.error,
-            progress.code,
-            progress.max_cursor,
-            progress.at_ms,
-        )
+        self.error = progress.error
+        self.code = progress.code
+        self.max_cursor = progress.max_cursor
+        self.at_ms = progress.at_ms
 
     def restore_outcome(self, ended: EndedShard) -> None:
-        self.state, self.position, self.attempt = ended.state, ended.position, ended.attempt
+        self.state = ended.state
+        self.position = ended.position
+        self.attempt = ended.attempt
         self.base = self.totals = ended.totals
-        self.error, self.code, self.max_cursor = ended.error, ended.code, ended.max_cursor
+        self.error = ended.error
+        self.code = ended.code
+        self.max_cursor = ended.max_cursor
         self.node = NodeId(ended.node) if ended.node else None
-        self.at_ms, self.spent = ended.at_ms, ended.spent
+        self.at_ms = ended.at_ms
+        self.spent = ended.spent
 
 
 ByState = defaultdict[str, OrderedDict[str, LiveShard]]
@@ -145,7 +152,8 @@ class ShardSet(dict[str, LiveShard]):
         super().__init__((plan.key, LiveShard(plan, plan.key, self._by_state)) for plan in plans)
         self._by_state["pending"].update(self)
         self.weight = sum(shard.plan.weight for shard in self.values())
-        self._ended, self._succeeded = _ZERO_TOTALS, 0.0
+        self._ended = _ZERO_TOTALS
+        self._succeeded = 0.0
 
     def list_begun_shards(self) -> list[LiveShard]:
         """Return the open shards on which work has begun. Those that ended since the last call go into the sums."""
@@ -190,10 +198,13 @@ class ShardSet(dict[str, LiveShard]):
     def reopen_shards(self, shards: Iterable[LiveShard]) -> None:
         """Run finished shards again from their beginning."""
         for shard in shards:
-            shard.totals, shard.position, shard.max_cursor = Totals(fields=shard.totals.fields), None, None
+            shard.totals = Totals(fields=shard.totals.fields)
+            shard.position = None
+            shard.max_cursor = None
             shard.attempt += 1
             shard.release()
-        self._ended, self._succeeded = _ZERO_TOTALS, 0.0
+        self._ended = _ZERO_TOTALS
+        self._succeeded = 0.0
         self._by_state[_BEGUN].update((key, shard) for key, shard in self.items() if shard.state not in OPEN_STATES)
 
     def count_states(self) -> dict[str, int]:

@@ -47,7 +47,8 @@ def derive_sides(
         roots = {name: _choose_folder(name, needs, placement, nodes) for name in names}
         return replace(side, roots=roots, spec=None, has_placed_sides=False)
 
-    uses, bare = [inspect("sink", table) for table in spec.sink], {"plugin": spec.source["plugin"]}
+    uses = [inspect("sink", table) for table in spec.sink]
+    bare = {"plugin": spec.source["plugin"]}
     sinks = [
         derive_side(table, [use], source=bare, sink=[table], transform=[], streams={})
         for table, use in zip(spec.sink, uses, strict=True)

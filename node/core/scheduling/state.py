@@ -52,7 +52,9 @@ class SchedulerState:
         self.region = region
         self.rng = rng
         self.writer = replicator.writer
-        self.has_all, self.is_region_empty, self.owned_slots = has_all, is_region_empty, owned_slots
+        self.has_all = has_all
+        self.is_region_empty = is_region_empty
+        self.owned_slots = owned_slots
         self.catch_up = CatchUpTracker(replicator.synced)
         self.now = 0.0
         self.wall_ms = 0
@@ -173,7 +175,8 @@ class SchedulerState:
         """Pass the collected facts on to replication. Returns slot -> id of the write."""
         write_ids: dict[int, int] = {}
         while self._facts:
-            facts, self._facts = self._facts, {}
+            facts = self._facts
+            self._facts = {}
             for slot, items in facts.items():
                 write_ids[slot] = self.replicator.write(slot, items, self.now)
         return write_ids

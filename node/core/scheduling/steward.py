@@ -74,7 +74,9 @@ class Steward:
         self.scheduler = scheduler
         self.leasing = Leasing(scheduler, executor, slot_leases)
         self.results = ResultRecorder(scheduler)
-        self._sharded, self._resumes, self._slot_leases = sharded, resumes, slot_leases
+        self._sharded = sharded
+        self._resumes = resumes
+        self._slot_leases = slot_leases
         self._captures_changes = captures_changes
         self._adopted_ms: dict[int, int] = {}
         """Slot -> when this node last became its steward."""
@@ -210,13 +212,15 @@ class Steward:
             self.leasing.assign_jobs()
             self.results.flush()
             self.results.await_plan_writes(self.scheduler.flush_facts())
-            ended, self.results.ended = self.results.ended, []
+            ended = self.results.ended
+            self.results.ended = []
             for task in ended:  # the end is in the ledger now, so the next run can start from it
                 self._prune_runs(task)
                 self._advance_task(task)
             if not (ended or self._has_changes):
                 break
-        effects, self.scheduler.effects = self.scheduler.effects, []
+        effects = self.scheduler.effects
+        self.scheduler.effects = []
         return effects
 
     @property
@@ -230,21 +234,25 @@ class Steward:
         if self._recheck_all:
             self._recheck_all = False
             self._dirty_slots.update(self.scheduler.replicator.ledgers)
-        slots, self._dirty_slots = self._dirty_slots, set()
+        slots = self._dirty_slots
+        self._dirty_slots = set()
         for slot in sorted(slots):
             self._recheck_slot(slot)
         self._adopt_next_groups()
-        dirty_batches, self._dirty_batches = self._dirty_batches, set()
+        dirty_batches = self._dirty_batches
+        self._dirty_batches = set()
         for slot, batch in sorted(dirty_batches):
             if slot in self.scheduler.owned_slots:
                 self._adopt_batch(slot, batch)
-        dirty_tasks, self._dirty_tasks = self._dirty_tasks, set()
+        dirty_tasks = self._dirty_tasks
+        self._dirty_tasks = set()
         for key in sorted(dirty_tasks):
             if self.results.expedite_outcome(key):
                 self._dirty_tasks.add(key)  # the task would run again, so wait until the ledger has its end
             elif key[0] in self.scheduler.owned_slots:
                 self._refresh_task(key)
-        single_reports, self.results.single_reports = self.results.single_reports, []
+        single_reports = self.results.single_reports
+        self.results.single_reports = []
         for slot, batch, index, report, sender in single_reports:
             self._refresh_task((slot, batch, index))
             self.results.handle_report(sender, report)
@@ -353,7 +361,8 @@ class Steward:
     def _adopt_submit_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
-        task_group, specs = ledger.batches[name], ledger.get_part_specs(name, start)
+        task_group = ledger.batches[name]
+        specs = ledger.get_part_specs(name, start)
         if not task_group.tasks and not task_group.done and (kind := self._find_bulk_kind(specs)):
             kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
             return
@@ -380,7 +389,8 @@ class Steward:
         if (task := self.scheduler.tasks.get(key)) is None:
             task = self._create_live_task(key, task_group, desired)
         elif task.desired != desired or task_group.conflicting_submits:
-            before, task.desired = task.priority, desired
+            before = task.priority
+            task.desired = desired
             self.scheduler.rates_changed[key] = task
             task.effective = apply_spec_changes(
                 self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index), desired
@@ -402,7 +412,8 @@ class Steward:
                 run = self._start_run(task, merge.build_first_request(task_group), submitted)
                 run.has_begun = True
                 shard = run.shards["0"]
-                shard.state, (shard.node, shard.leased_at) = "leased", lease
+                shard.state = "leased"
+                (shard.node, shard.leased_at) = lease
                 shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)

@@ -41,7 +41,8 @@ def has_separate_streams(task: TaskFacts) -> bool:
 
 def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
     """Yield what one run adds to the state of each stream."""
-    plan, fact = merge.pick_plan(run), merge.pick_run_fact(run.facts)
+    plan = merge.pick_plan(run)
+    fact = merge.pick_run_fact(run.facts)
     if plan is None or fact is None or not plan.streams:
         return
     sink_run = fact.origin or name

@@ -41,7 +41,8 @@ class RunStreams:
     def __init__(self, plans: Sequence[StreamPlan], shards: ShardSet, min_records: int) -> None:
         self.plans = {plan.name: plan for plan in plans}
         self.states: dict[str, StreamState] | None = None
-        self._shards, self._min_records = shards, min_records
+        self._shards = shards
+        self._min_records = min_records
         self._readers: dict[str, list[LiveShard]] = {plan.name: [] for plan in plans if not plan.status}
         for key, shard in shards.items():
             stream = split_shard_key(key)[0]
@@ -105,13 +106,16 @@ class RunStreams:
 
     def _finish_reading(self, name: str) -> Iterator[LiveShard]:
         """Queue the stream for publishing if its shards have ended. Yields its publishing shard if that cannot run."""
-        readers, publish, plan = self._readers[name], self._shards[make_publish_key(name)], self.plans[name]
+        readers = self._readers[name]
+        publish = self._shards[make_publish_key(name)]
+        plan = self.plans[name]
         if any(shard.state in OPEN_STATES for shard in readers):
             return
         del self._reading[name]
         if publish.state not in OPEN_STATES:
             return
-        totals, since = self.sum_totals(name), plan.since and Since(plan.cursor_field, *plan.since)
+        totals = self.sum_totals(name)
+        since = plan.since and Since(plan.cursor_field, *plan.since)
         max_cursor = next((shard.max_cursor for shard in readers if shard.max_cursor is not None), None)
         blocker = explain_unusable_run(totals.read, totals.written, totals.drops, min_records=0)
         if any(shard.state != "succeeded" for shard in readers):
@@ -151,7 +155,8 @@ class RunStreams:
 
     def _hold_publish(self, publish: LiveShard) -> None:
         publish.release()
-        publish.attempt, publish.retry_at = publish.attempt + 1, math.inf
+        publish.attempt = publish.attempt + 1
+        publish.retry_at = math.inf
         self._publishing = [shard for shard in self._publishing if shard is not publish]
         self._ready = deque(shard for shard in self._ready if shard is not publish)
 
@@ -180,7 +185,8 @@ class RunStreams:
             errors.setdefault(split_shard_key(shard.key)[0], shard.error)
         if not errors:
             return ""
-        names, total = sorted(errors), len({*errors, *self._readers})
+        names = sorted(errors)
+        total = len({*errors, *self._readers})
         if len(names) == 1:
             return f"stream {names[0]} failed: {errors[names[0]]}"
         listed = ", ".join(names[:MAX_NAMED_STREAMS]) + (", …" if len(names) > MAX_NAMED_STREAMS else "")
@@ -188,5 +194,7 @@ class RunStreams:
 
 
 def _close_shard(shard: LiveShard, state: str, error: str) -> LiveShard:
-    shard.state, shard.error, shard.code = state, error, "nothing-usable" if error else ""
+    shard.state = state
+    shard.error = error
+    shard.code = "nothing-usable" if error else ""
     return shard

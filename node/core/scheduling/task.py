@@ -274,12 +274,14 @@ class LiveTask:
         If a clock was ahead, a run has a later instant in its id. The new id then begins with that instant, or with
         the second after it.
         """
-        name, last = format_run_instant(ms), max(self.facts.runs, default="")
+        name = format_run_instant(ms)
+        last = max(self.facts.runs, default="")
         if name > last or name in self.facts.runs:
             return name
         if known := [run for run in self.facts.runs if run.endswith(f"-timed-{name}")]:
             return max(known)
-        instant, rest = last[: len(name)], f"-{self.desired.revision:06d}-timed-{name}"
+        instant = last[: len(name)]
+        rest = f"-{self.desired.revision:06d}-timed-{name}"
         if instant + rest < last:
             with contextlib.suppress(ValueError):  # an imported run may have any id
                 instant = format_run_instant(int(dt.datetime.fromisoformat(instant).timestamp() + 1) * 1000)
@@ -320,7 +322,8 @@ class LiveTask:
         if run is None or not self.effective.limits.rate:
             return None
         running = sum(shard is not run.step for shard in run.list_leased_shards())
-        limits, shards = self.effective.limits, run.shards.open_count
+        limits = self.effective.limits
+        shards = run.shards.open_count
         if run.stream_runs is not None:
             shards = min(shards, compute_concurrency(limits, run.stream_runs.concurrency))
         return compute_rate_share(limits, shards, running)
@@ -328,7 +331,8 @@ class LiveTask:
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
         """Update the shards whose share of the rate has changed enough. Returns the new rates of the jobs, by node."""
         rates: dict[NodeId, list[tuple[JobKey, float]]] = {}
-        run, share = self.run, self.get_rate_share()
+        run = self.run
+        share = self.get_rate_share()
         if run is None or share is None:
             return rates
         for shard in run.list_leased_shards():
@@ -352,7 +356,8 @@ class LiveTask:
         """
         resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
         since = (self.group.created_ms, self.desired.rescheduled_ms, *resubmits)
-        delay, requested_ms = self.delay_ms, {request.at_ms for request in self.desired.requests}
+        delay = self.delay_ms
+        requested_ms = {request.at_ms for request in self.desired.requests}
         # A user's action between an instant and its delayed start must not take the place of that run.
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS]
         valid += [ms - delay if ms in requested_ms else ms for ms in self._iter_run_times() if ms <= wall_ms]
@@ -382,8 +387,8 @@ class LiveTask:
         self.due_times.extend(instants)
 
     def _list_due_times(self, due_ms: int, wall_ms: int) -> list[int]:
-        """Return the scheduled times after `due_ms`, the last one with a run. Only `catch_up = "all"` needs them from the
-        oldest on; otherwise the latest few are enough, so the search begins shortly before now.
+        """Return the scheduled times after `due_ms`, the last one with a run. Only `catch_up = "all"` needs them
+        from the oldest on; otherwise the latest few are enough, so the search begins shortly before now.
         """
         times: list[int] = []
         if self.effective.spec.catch_up != "all":

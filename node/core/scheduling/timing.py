@@ -29,7 +29,8 @@ SLOW_FACTOR = 1.5
 """A node is avoided if a record takes this many times as long there as on the fastest node."""
 MIN_SHARD_SECONDS = 1.0
 """Seconds. If no shard of a task takes this long, another node would gain too little."""
-MIN_PROBE_GAP, MAX_PROBE_GAP = 4, 40
+MIN_PROBE_GAP = 4
+MAX_PROBE_GAP = 40
 """Shards between two tries of another node. A node that was five times slower waits five times as long."""
 
 

@@ -136,7 +136,10 @@ class RejectionTracker:
     """Removes the records that one step rejects from one batch, one after the other."""
 
     def __init__(self, letters: DeadLetters, batch: Batch, step: str, ordinal: int) -> None:
-        self._letters, self._batch, self._step, self._ordinal = letters, batch, step, ordinal
+        self._letters = letters
+        self._batch = batch
+        self._step = step
+        self._ordinal = ordinal
         self._numbers = list(range(len(batch.records)))
 
     def reject_record(self, error: RecordError) -> Batch:
@@ -158,7 +161,8 @@ class RejectionTracker:
 
     def reject_failed_records(self, errors: Mapping[int, RecordError]) -> int:
         """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
-        numbered, kept = list(zip(self._numbers, self._batch.records, strict=True)), []
+        numbered = list(zip(self._numbers, self._batch.records, strict=True))
+        kept = []
         for number, record in numbered:
             if (error := errors.get(id(record))) is None:
                 kept.append((number, record))

@@ -65,7 +65,9 @@ class Installer:
     """Changes the environments of the connector at `link`. Hold `lock_environments` meanwhile."""
 
     def __init__(self, link: Path, *, from_mesh: bool, python: str | None = None) -> None:
-        self._link, self._from_mesh, self._python = link, from_mesh, python or sys.executable
+        self._link = link
+        self._from_mesh = from_mesh
+        self._python = python or sys.executable
 
     @contextlib.asynccontextmanager
     async def lock_environments(self) -> AsyncIterator[None]:
@@ -132,11 +134,14 @@ class Installer:
 
     async def _install_packages(self, folder: Path, release: ConnectorRelease) -> tuple[str, ...]:
         """Return the pins of all that pip has installed."""
-        packages, variables, cwd = release.packages, dict(os.environ), None
+        packages = release.packages
+        variables = dict(os.environ)
+        cwd = None
         if self._from_mesh:
             check_release(release)
             packages = tuple("".join(split_requirement(package)) for package in packages)
-            variables, cwd = _list_harmless_variables(), folder
+            variables = _list_harmless_variables()
+            cwd = folder
         (folder / "pins.txt").write_text("".join(f"{pin}\n" for pin in release.pins))
         _check_step("venv", await _run_program([self._python, "-m", "venv", folder], variables, cwd, INSTALL_TIMEOUT))
         before = await asyncio.to_thread(_list_pins, folder)

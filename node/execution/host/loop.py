@@ -216,7 +216,8 @@ class JobLoop(Generic[T]):
             task.add_done_callback(self._tasks.discard)
 
     async def _run_lane(self) -> None:
-        turn, task = self._turn, asyncio.current_task()
+        turn = self._turn
+        task = asyncio.current_task()
         assert task is not None
         if len(self._tasks) == 1:
             turn.restart()  # no job has run in this round of the event loop

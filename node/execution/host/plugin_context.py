@@ -121,7 +121,9 @@ class TaskLocks:
     """The named locks of one task. `holder()`: the name that other clients see as the holder."""
 
     def __init__(self, ask: Ask, tenant: str, holder: Callable[[], str]) -> None:
-        self._ask, self._tenant, self._holder = ask, tenant, holder
+        self._ask = ask
+        self._tenant = tenant
+        self._holder = holder
 
     @contextlib.asynccontextmanager
     async def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[AcquiredLock]:

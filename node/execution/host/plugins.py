@@ -185,7 +185,8 @@ class JobPlugins:
         self._binder: NameBinder | None = None
         if job.stream is not None or b"{stream}" in job.spec:
             self.spec = narrow_spec(self.spec, job.stream, host.registry)
-        self.registry, self.process_host = host.registry, host
+        self.registry = host.registry
+        self.process_host = host
         self._host = host.isolate_for(job) if self.spec.isolated else host
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
@@ -206,8 +207,10 @@ class JobPlugins:
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host)
-        plugins.secret_values, plugins.drain_job = self.secret_values, self.drain_job
-        plugins._first_connections, plugins._first_secrets = self._first_connections, self._first_secrets
+        plugins.secret_values = self.secret_values
+        plugins.drain_job = self.drain_job
+        plugins._first_connections = self._first_connections
+        plugins._first_secrets = self._first_secrets
         if plugins.key.task == self.key.task:  # a comparison derives the plugins of another task
             plugins._binder = self.binder
         return plugins
@@ -231,7 +234,8 @@ class JobPlugins:
 
     def has_outdated_credentials(self) -> bool:
         """Check whether a connection or a secret has changed since this job first read it."""
-        secrets, tenant = self._host.secrets, self.job.tenant
+        secrets = self._host.secrets
+        tenant = self.job.tenant
         try:
             return any(secrets.get(name) != old for name, old in self._first_secrets.items()) or any(
                 secrets.read_connection(tenant, name).spec != old.spec for name, old in self._first_connections.items()
@@ -258,7 +262,8 @@ class JobPlugins:
         """Return the class of the source, and the context to initialize it with."""
         plugin_class = self._host.registry.get_source(self.source)
         context = self._build_context(plugin_class, self.spec.source, _RESERVED_KEYS, self.budget)
-        limits, ask = self.spec.limits, self._host.ask
+        limits = self.spec.limits
+        ask = self._host.ask
         if limits.rate_key and ask is not None:
             shared = SharedRate(ask, qualify_rate_key(self.job.tenant, limits.rate_key), self.budget, limits.rate)
             # The key protects the target. A wait for a connection would count as the latency of the target.
@@ -362,7 +367,8 @@ class JobPlugins:
         plugin_class = self._host.registry.get_transform(str(table["plugin"]))
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
-        job, began = self.job, datetime.fromtimestamp(self.job.load_ms / 1000 or self._host.clock(), UTC)
+        job = self.job
+        began = datetime.fromtimestamp(self.job.load_ms / 1000 or self._host.clock(), UTC)
         await transform.initialize(
             msgspec.structs.replace(context, known_fields=job.known, run=job.sink_run, load_time=began)
         )
@@ -409,7 +415,8 @@ class JobPlugins:
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
         """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
-        job, ask = self.job, self._host.ask
+        job = self.job
+        ask = self._host.ask
         if ask is None or job.letters:
             return False
         try:
@@ -423,7 +430,9 @@ class JobPlugins:
         return True
 
     def build_request(self) -> CollectRequest:
-        job, keyed, section = self.job, has_keys_in_all_sinks(self.spec), self.spec.incremental
+        job = self.job
+        keyed = has_keys_in_all_sinks(self.spec)
+        section = self.spec.incremental
         lag = 0 if keyed or section is None else float(section.lag or 0)
         sinks = [self.registry.get_sink_traits(table) for table in self.spec.sink]
         return CollectRequest(
@@ -499,7 +508,8 @@ class JobPlugins:
         """Return the notices since the last call, if there are any."""
         if not (self.notices.changed or self.notices.schema_changes or self.notices.warnings):
             return None
-        notices, self.notices = self.notices, JobCounts()
+        notices = self.notices
+        self.notices = JobCounts()
         return notices
 
     def _mask_notice(self, text: str) -> str:
@@ -507,7 +517,8 @@ class JobPlugins:
 
     def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
         """Build the summary of the run that this sink is to publish."""
-        job, table = self.job, self.spec.sink[index]
+        job = self.job
+        table = self.spec.sink[index]
         return RunSummary(
             task=job.key.task,
             run=job.sink_run,
@@ -542,7 +553,8 @@ class JobPlugins:
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
-        job, table = self.job, self.spec.sink[index]
+        job = self.job
+        table = self.spec.sink[index]
         return SinkContext(
             task=job.key.task,
             run=job.sink_run,
@@ -592,7 +604,8 @@ class JobPlugins:
         self, plugin_class: type[Plugin], table: Mapping[str, Any], connection: connections.Connection
     ) -> tuple[dict[str, Any], dict[str, str]]:
         """Return the table with the connection's address and options, and the values of the secrets that it gained."""
-        info, credentials = connection.info, dict[str, str]()
+        info = connection.info
+        credentials = dict[str, str]()
 
         def name_secret(value: str) -> str:
             credentials[name := uuid.uuid4().hex] = value  # no task can guess this name
@@ -655,7 +668,8 @@ class JobPlugins:
 
     def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
         """Return the value of a secret, and add it to `used` with its hosts."""
-        tenant, policy = self.job.tenant, self.job.policy
+        tenant = self.job.tenant
+        policy = self.job.policy
         if self.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
             remedy = explain_grant(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
@@ -690,7 +704,8 @@ class JobPlugins:
 
         A program and a third party's driver cannot be confined, but the owner has chosen them.
         """
-        policy, program = self.job.policy or TenantPolicy(), get_program_name(dict(table))
+        policy = self.job.policy or TenantPolicy()
+        program = get_program_name(dict(table))
         if program is not None:
             if not may_run_program(policy, program):
                 remedy = explain_grant(UPSTREAM, "programs", program)
@@ -708,7 +723,8 @@ class JobPlugins:
     def _build_context(
         self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget
     ) -> PluginContext:
-        host, plugin = self._host, str(table["plugin"])
+        host = self._host
+        plugin = str(table["plugin"])
         if (connection := self.read_connection(table)) is not None:
             host = host.restrict_to(connection)
         isolated = self.spec.isolated
@@ -769,5 +785,6 @@ class JobPlugins:
         if self.secret_values:
             # A program's output is logged line by line, so each line of a secret such as a PEM key is masked too.
             values = {part for value in self.secret_values for part in (value, *value.splitlines()) if part}
-            event, fields = mask_record(event, values), mask_record(fields, values)
+            event = mask_record(event, values)
+            fields = mask_record(fields, values)
         self._host.log(event, plugin=plugin, task=self.key.task, **fields)

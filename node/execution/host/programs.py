@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from node.spec.check import CheckedSpec
 
 RECORD_FILE = "connector.json"
-MAX_PACKAGES, MAX_PINS = 20, 500
+MAX_PACKAGES = 20
+MAX_PINS = 500
 _NAME = r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,98}[A-Za-z0-9])?"
 _VERSION = r"[0-9][A-Za-z0-9.!+*_-]{0,63}"
 _BOUND = rf"(?:[=!~<>]=|[<>]){_VERSION}"
@@ -98,10 +99,12 @@ class Programs(Mapping[str, Program]):
     """The allowed programs, by name."""
 
     def __init__(self, rules: ProgramRules) -> None:
-        self.rules, self.folder = rules, Path(rules.folder)
+        self.rules = rules
+        self.folder = Path(rules.folder)
 
     def __getitem__(self, name: str) -> Program:
-        command, installed = self.rules.commands.get(name), self.find_installation(name)
+        command = self.rules.commands.get(name)
+        installed = self.find_installation(name)
         if installed and installed.from_mesh and self.list_refused_packages(installed.release):
             installed = None
         if command is None:
@@ -181,5 +184,6 @@ def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list
 
 
 def list_programs(config: "Config") -> Programs:
-    folder, section = config.node.data_dir / "connectors", config.exec
+    folder = config.node.data_dir / "connectors"
+    section = config.exec
     return Programs(ProgramRules(str(folder), section.programs, section.packages, section.allow_components))

@@ -28,7 +28,8 @@ class TenantRules(NetworkRules):
             if allowed.overlaps(other)
         ]
         super().__init__(**{**node.arguments, "allow": both})
-        self._node, self._tenant = node, tenant
+        self._node = node
+        self._tenant = tenant
 
     def check_address(self, host: str, address: str) -> None:
         self._node.check_address(host, address)
@@ -70,11 +71,14 @@ class ConnectionRules(NetworkRules):
 
     def __init__(self, usual: NetworkRules, node: NetworkRules, connection: Connection) -> None:
         super().__init__(**usual.arguments)
-        self.name, spec = connection.info.name, connection.spec
+        self.name = connection.info.name
+        spec = connection.spec
         self._ssh = spec.ssh
         self._base = URL(spec.url) if spec.url.startswith(("http://", "https://")) else None
-        self._usual, self._endpoints = usual, list_endpoints(spec)
-        self._servers, self._sign_in_urls = list_servers(spec), list_sign_in_urls(spec)
+        self._usual = usual
+        self._endpoints = list_endpoints(spec)
+        self._servers = list_servers(spec)
+        self._sign_in_urls = list_sign_in_urls(spec)
         granted = connection.info.granted and node.arguments["connection_grants"]
         self._own = GrantedRules(**node.arguments) if granted else usual
         if spec.ssh or spec.tls:
@@ -96,7 +100,8 @@ class ConnectionRules(NetworkRules):
 
         They also may not use the grant of the SSH server, or that of other pages of the sign-in server.
         """
-        host, port = normalize_host(url.raw_host or "", http=True), url.port or 0
+        host = normalize_host(url.raw_host or "", http=True)
+        port = url.port or 0
         if any((page.origin(), page.path) == (url.origin(), url.path) for page in map(URL, self._sign_in_urls)):
             return
         if (host, port) in self._servers or (self._base is not None and is_same_origin(self._base, url)):
@@ -149,7 +154,8 @@ class Sandboxes:
     """The sandboxes of one process. Rules apply when a connection opens, so each rule set needs its own connections."""
 
     def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
-        self._roots, self._network = roots, network
+        self._roots = roots
+        self._network = network
         self._sandboxes: dict[object, Sandbox] = {}
 
     def ensure_sandbox(self, tenant: str, policy: TenantPolicy) -> Sandbox:

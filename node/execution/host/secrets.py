@@ -32,7 +32,8 @@ from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 
 VARIABLE_PREFIX = "COLLECT_SECRET_"
-HOSTS_VARIABLE, HOSTS_FILE = "__HOSTS", ".hosts"
+HOSTS_VARIABLE = "__HOSTS"
+HOSTS_FILE = ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 UNSHARED_FOLDER = ".unshared"
 """Has an empty file for each secret that `replace_value` has changed, until the other nodes have the value."""
@@ -46,7 +47,8 @@ class Secrets:
     def __init__(
         self, folder: Path | None, environment: Mapping[str, str] | None = None, *, cipher: Cipher = PLAIN
     ) -> None:
-        self.folder, self.cipher = folder, cipher
+        self.folder = folder
+        self.cipher = cipher
         self._environment = os.environ if environment is None else environment
         self._variables = {key[len(VARIABLE_PREFIX) :] for key in self._environment if key.startswith(VARIABLE_PREFIX)}
 
@@ -134,7 +136,8 @@ class Secrets:
 
     def get_with_hosts(self, name: str) -> tuple[str, tuple[str, ...] | None]:
         """Return a secret's value and hosts, consistent even while both are being replaced. Raises as `get` does."""
-        value, hosts = self.get(name), self.read_hosts(name)
+        value = self.get(name)
+        hosts = self.read_hosts(name)
         if self.get(name) != value:
             raise _build_secret_error(name, "it is being replaced")
         return value, hosts

@@ -42,7 +42,10 @@ class SharedRate:
     """
 
     def __init__(self, ask: Ask, key: str, own: Budget, rate: float | None = None) -> None:
-        self._ask, self._key, self._shard_budget, self._rate = ask, key, own, rate
+        self._ask = ask
+        self._key = key
+        self._shard_budget = own
+        self._rate = rate
         self._round_trip = 0.0
         """The shortest round trip so far. A distant node is always late by this much, so its turns stay spaced."""
         self.refusal: Refused | None = None
@@ -70,7 +73,9 @@ class SharedRate:
 
     @contextlib.asynccontextmanager
     async def _hold_permit(self) -> AsyncIterator[Permit]:
-        request, permit, renewal = uuid.uuid4().hex, Permit(), None
+        request = uuid.uuid4().hex
+        permit = Permit()
+        renewal = None
         try:
             await self.claim_permit(request)
             renewal = asyncio.create_task(self._renew_permit_forever(request))
@@ -97,7 +102,8 @@ class SharedRate:
             try:
                 if await attempt():
                     return
-                answered, self.refusal = read_boottime(), None
+                answered = read_boottime()
+                self.refusal = None
             except Refused as refused:
                 self.refusal = refused
                 if read_boottime() > answered + GRANT_TIMEOUT:
@@ -105,7 +111,8 @@ class SharedRate:
                 await asyncio.sleep(RETRY_DELAY)
 
     async def _request_token(self, amount: float) -> bool:
-        sent_at, round_trip = read_boottime(), self._round_trip
+        sent_at = read_boottime()
+        round_trip = self._round_trip
         granted, wait, interval = await self._ask(RequestTurn(self._key, amount, self._rate))
         elapsed = read_boottime() - sent_at
         self._round_trip = min(round_trip or elapsed, elapsed)

@@ -66,7 +66,9 @@ class BundleRun:
 
     def __init__(self, number: int, bundle: JobBundle, host: PluginHost) -> None:
         """Raise CollectError if the first member cannot run here."""
-        self.number, self.tenant, self._host = number, bundle.first.tenant, host
+        self.number = number
+        self.tenant = bundle.first.tenant
+        self._host = host
         self.waiting = dict(bundle.specs)
         self.current: JobKey | None = None
         self.control = JobControl()
@@ -106,7 +108,8 @@ class BundleRun:
         A member that is interrupted, fails or is not ordinary ends the turn and stays `current`. The result is then its
         last report, or None if it must start again.
         """
-        self._turn_started, is_over = self._host.monotonic(), self._host.turn.is_over
+        self._turn_started = self._host.monotonic()
+        is_over = self._host.turn.is_over
         for key in list(self.waiting):
             parsed = self._shape.parse_source(self.waiting.pop(key))
             if parsed is None:
@@ -120,7 +123,8 @@ class BundleRun:
 
     async def _run_member(self, key: JobKey, stream: str, options: Any) -> JobReport | None:
         self.current = self.plugins.key = key
-        self._committed, control = _EMPTY_BATCH, self.control
+        self._committed = _EMPTY_BATCH
+        control = self.control
         try:
             if not await self._collect_member(key.task, stream, options):
                 return None
@@ -140,7 +144,8 @@ class BundleRun:
         if control.stop_reason is not None:
             return self._build_final_report(key, state="done")
         self._done[records, self._committed.bytes].append(key)
-        self.current, control.shielded = None, False
+        self.current = None
+        control.shielded = False
         return None
 
     async def _collect_member(self, task: str, stream: str, options: Any) -> bool:
@@ -225,7 +230,10 @@ class BundleQueue:
         schedule: Callable[[BundleRun, str], None],
         slow: float = math.inf,
     ) -> None:
-        self._host, self._emit, self._schedule, self._slow_seconds = host, emit, schedule, slow
+        self._host = host
+        self._emit = emit
+        self._schedule = schedule
+        self._slow_seconds = slow
         self._queue: list[BundleRun] = []
         self._dissolved: list[BundleRun] = []
         """Dissolved bundles whose current member has not ended yet."""

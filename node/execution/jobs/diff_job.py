@@ -32,7 +32,9 @@ from plugins.diff import results
 from plugins.diff.comparison import MAX_KEPT_KEYS
 from state.facts import make_shard_key, split_shard_key
 
-RESULT_BYTES, MIN_SHARD_BYTES, MAX_SHARD_BYTES = 3 << 20, 1 << 10, 400 << 10
+RESULT_BYTES = 3 << 20
+MIN_SHARD_BYTES = 1 << 10
+MAX_SHARD_BYTES = 400 << 10
 """The keys in the results of all shards, and of one. Each replica stores them, and they must fit into a message."""
 MAX_PASSES = 3
 """How often a shard is compared without any repair, if it has more candidates than can be checked at once."""
@@ -48,9 +50,14 @@ class DiffJob:
     def __init__(
         self, plugins: JobPlugins, emit: Callable[[JobReport], None], describe_error: Callable[[Exception, str], str]
     ) -> None:
-        self._plugins, self._job, self._emit, self._describe_error = plugins, plugins.job, emit, describe_error
+        self._plugins = plugins
+        self._job = plugins.job
+        self._emit = emit
+        self._describe_error = describe_error
         self._rows: StreamRows | None = None
-        self._read, self._reported_at, self._is_counting = 0, time.monotonic(), True
+        self._read = 0
+        self._reported_at = time.monotonic()
+        self._is_counting = True
 
     @property
     def step(self) -> str:
@@ -64,7 +71,8 @@ class DiffJob:
         if self._job.plan is None:
             return {"state": "done"}
         name, part = split_shard_key(self._job.key.shard)
-        result, subject = StreamDiff(name=name, sink=int(part.partition("-")[0])), Subject(self._plugins, name)
+        result = StreamDiff(name=name, sink=int(part.partition("-")[0]))
+        subject = Subject(self._plugins, name)
         await subject.refresh()
         try:
             async with self._open_stream(subject, name, result.sink) as rows:
@@ -79,13 +87,15 @@ class DiffJob:
     def _count_rows(self, count: int) -> None:
         self._read += count * self._is_counting
         if self._job.plan is not None and time.monotonic() - self._reported_at >= 1:
-            job, self._reported_at = self._job, time.monotonic()
+            job = self._job
+            self._reported_at = time.monotonic()
             counts = JobCounts(read=self._read)
             self._emit(JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, counts=counts))
 
     @contextlib.asynccontextmanager
     async def _open_stream(self, subject: Subject, name: str, index: int) -> AsyncIterator[StreamRows]:
-        task, self._rows = subject.task, None
+        task = subject.task
+        self._rows = None
         if not subject.build_plugins().captures_changes:
             state = task.streams.get(name)
             if not (state and state.published if name else task.copied_at is not None):
@@ -103,7 +113,8 @@ class DiffJob:
         """The `end` of a shard has its range of the key, and the bytes that its keys may take in its result."""
         subject = Subject(self._plugins)
         await subject.refresh()
-        plugins, parts = subject.build_plugins(), list[tuple[str, int | None, int | None]]()
+        plugins = subject.build_plugins()
+        parts = list[tuple[str, int | None, int | None]]()
         if reason := explain_incomparable(plugins.registry.get_source(plugins.source)):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
         for name, index in itertools.product(await self._list_streams(subject), range(len(plugins.spec.sink))):
@@ -117,7 +128,8 @@ class DiffJob:
         return tuple(ShardPlan(key=key, end={"above": low, "up_to": high, "bytes": size}) for key, low, high in parts)
 
     async def _list_streams(self, subject: Subject) -> list[str]:
-        plugins, patterns = subject.build_plugins(), subject.comparison.streams
+        plugins = subject.build_plugins()
+        patterns = subject.comparison.streams
         source = await plugins.create_source()
         try:
             is_single = not (plugins.captures_changes or collects_several_streams(plugins, source))
@@ -139,26 +151,31 @@ class DiffJob:
     # ---- one shard
 
     async def _compare_shard(self, subject: Subject, rows: StreamRows, shard: ShardPlan, result: StreamDiff) -> None:
-        part, size = RowSelection(above=shard.end["above"], up_to=shard.end["up_to"]), shard.end["bytes"]
+        part = RowSelection(above=shard.end["above"], up_to=shard.end["up_to"])
+        size = shard.end["bytes"]
         if subject.comparison.quick:
             result.rows, result.sink_rows = await rows.count_sides(part)
             if result.rows == result.sink_rows and not rows.rejected[0]:
                 return
             self._is_counting = not self._read
-        checker, passes = RowChecker(subject, rows, part), 0
+        checker = RowChecker(subject, rows, part)
+        passes = 0
         while (progress := await self._run_pass(subject, rows, checker, result, size)) is not None:
             if (passes := passes + (not progress)) >= MAX_PASSES:
                 raise Permanent("too many rows kept changing; try again when the source is less busy", code="busy")
-        result.newer, result.rejected = checker.newer, checker.rejected[0]
+        result.rejected = checker.rejected[0]
+        result.newer = checker.newer
         result.notes += _explain_result(subject, rows, result, checker.rejected[1])
 
     async def _run_pass(
         self, subject: Subject, rows: StreamRows, checker: RowChecker, result: StreamDiff, size: int
     ) -> int | None:
         """Compare the shard, and add to the result. Returns None if that is final, and otherwise the repaired rows."""
-        first, self._is_counting = await checker.compare_shard(), False
+        first = await checker.compare_shard()
+        self._is_counting = False
         confirmed, unsettled = await checker.confirm_differences(first.differences)
-        remaining, wants_repair = confirmed, subject.comparison.repair and bool(confirmed)
+        remaining = confirmed
+        wants_repair = subject.comparison.repair and bool(confirmed)
         if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
             result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
         if wants_repair and result.losses:
@@ -206,8 +223,11 @@ def _add_uncounted_rows(
     result: StreamDiff, first: results.ComparisonResult, unsettled: Sequence[results.RowDifference], size: int
 ) -> None:
     """Note the rows that are neither equal nor differences, with some of their keys."""
-    result.rows, result.sink_rows, result.unsettled = first.source_rows, first.stored_rows, len(unsettled)
-    result.kept, result.superseded = first.kept, first.superseded
+    result.rows = first.source_rows
+    result.sink_rows = first.stored_rows
+    result.unsettled = len(unsettled)
+    result.kept = first.kept
+    result.superseded = first.superseded
     rows = [RowDifference(kind="kept", key=key) for key in first.kept_keys]
     rows += [
         RowDifference(kind="unsettled", key=difference.key, columns=[*difference.columns])
@@ -217,7 +237,8 @@ def _add_uncounted_rows(
 
 
 def _add_counts(result: StreamDiff, kinds: Counter[str]) -> None:
-    result.missing, result.changed = result.missing + kinds["missing"], result.changed + kinds["changed"]
+    result.missing = result.missing + kinds["missing"]
+    result.changed = result.changed + kinds["changed"]
     result.extra += kinds["extra"] + kinds["duplicate"]
     result.truncated = result.missing + result.changed + result.extra > len(result.differences)
 
@@ -240,7 +261,8 @@ def _add_differences(
 
 
 def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, rejection: str) -> Iterator[str]:
-    task, spec = subject.task, rows.plugins.spec
+    task = subject.task
+    spec = rows.plugins.spec
     if result.rejected:
         yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
     names = {"", result.name, rows.context.stream} if result.name else task.dead_letters

@@ -29,7 +29,9 @@ from plugins.diff.results import ComparisonResult, RowDifference
 
 MAX_SOUGHT_KEYS = 5000
 """More candidates are checked by reading their whole shard again."""
-MAX_SAMPLED_KEYS, SAMPLES, SAMPLE_SECONDS = 1000, 10, 0.1
+MAX_SAMPLED_KEYS = 1000
+SAMPLES = 10
+SAMPLE_SECONDS = 0.1
 """Up to this many candidates are read so often around each catch-up, with this pause."""
 CATCH_UPS = 3
 """How many catch-ups a candidate must outlast unchanged, if it can be read cheaply."""
@@ -81,8 +83,11 @@ class RowChecker:
     """Compares one shard. `newer`: the differences that its last whole reading has left out, as beyond the cursor."""
 
     def __init__(self, subject: Subject, rows: StreamRows, part: RowSelection) -> None:
-        self._subject, self._rows, self._part = subject, rows, part
-        self.newer, self.rejected = 0, (0, "")
+        self._subject = subject
+        self._rows = rows
+        self._part = part
+        self.newer = 0
+        self.rejected = (0, "")
         self._source_rows = 0
 
     async def compare_shard(self) -> ComparisonResult:
@@ -102,7 +107,8 @@ class RowChecker:
     async def _compare_rows(self, selection: RowSelection) -> tuple[ComparisonResult, int]:
         """Compare the selected rows, and count the differences that are left out because they are beyond the cursor."""
         await self._subject.refresh()  # first, so that the copy has at least what the cursor says
-        result, newer = await self._compare_sides(selection, self._rows.read_source(selection)), 0
+        result = await self._compare_sides(selection, self._rows.read_source(selection))
+        newer = 0
         self.rejected = self._rows.rejected if selection is self._part else self.rejected
         for is_wide in (False, True):
             pending = result.counts.get("missing", 0) + result.counts.get("changed", 0)
@@ -127,7 +133,8 @@ class RowChecker:
         `is_wide`: the table is in use, so also leave out the rows that may have come late: those within `lag`, and
         those in the same second or on the same day as the cursor, if the field is no more precise.
         """
-        task, section = self._subject.task, self._rows.plugins.spec.incremental
+        task = self._subject.task
+        section = self._rows.plugins.spec.incremental
         state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
         if section is None:
             return None
@@ -152,7 +159,8 @@ class RowChecker:
     ) -> tuple[list[RowDifference], list[RowDifference]]:
         """Return the differences that last, and the rows that kept changing on both sides."""
         pending = {row: _Candidate(group, _list_hashes(group[0])) for row, group in _group_by_row(differences).items()}
-        confirmed, unsettled = list[RowDifference](), list[RowDifference]()
+        confirmed = list[RowDifference]()
+        unsettled = list[RowDifference]()
         for _ in range(ROUNDS):
             await self._watch_candidates(pending)
             for row in [row for row, candidate in pending.items() if not candidate.has_changed]:
@@ -168,7 +176,10 @@ class RowChecker:
 
     async def _watch_candidates(self, pending: dict[bytes, _Candidate]) -> None:
         """Read the candidates before and after a catch-up. Drops those that are equal, and marks those that change."""
-        rows, began, samples, is_busy = self._rows, time.time(), 0, False
+        rows = self._rows
+        began = time.time()
+        samples = 0
+        is_busy = False
         for candidate in pending.values():
             candidate.has_changed = False
         while pending:
@@ -181,15 +192,18 @@ class RowChecker:
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
                 await self._subject.catch_up(time.time() if is_live else began)
             await asyncio.sleep(SAMPLE_SECONDS)
-            is_busy, samples = await self._sample_candidates(pending) or is_busy, samples + 1
+            is_busy = await self._sample_candidates(pending) or is_busy
+            samples = samples + 1
 
     async def _sample_candidates(self, pending: dict[bytes, _Candidate]) -> bool:
         """Read the candidates once more. Returns whether anything has changed."""
         selection = self._narrow_selection([candidate.differences[0] for candidate in pending.values()])
         result, _ = await self._compare_rows(selection)
-        current, is_busy = _group_by_row(result.differences), False
+        current = _group_by_row(result.differences)
+        is_busy = False
         if selection is self._part:
-            is_busy, self._source_rows = result.source_rows != self._source_rows, result.source_rows
+            is_busy = result.source_rows != self._source_rows
+            self._source_rows = result.source_rows
         is_complete = len(result.differences) >= sum(result.counts.values())
         for row, candidate in [*pending.items()]:
             if (differences := current.get(row)) is None and is_complete:
@@ -198,7 +212,8 @@ class RowChecker:
             elif differences is not None:
                 if _describe_state(differences) != _describe_state(candidate.differences):
                     candidate.has_changed = is_busy = True
-                candidate.differences, candidate.stale = differences, candidate.stale & _list_hashes(differences[0])
+                candidate.stale = candidate.stale & _list_hashes(differences[0])
+                candidate.differences = differences
         return is_busy
 
     async def lacks_columns(self) -> bool:
@@ -211,7 +226,8 @@ class RowChecker:
 
     async def repair_differences(self, confirmed: Sequence[RowDifference]) -> list[RowDifference]:
         """Rewrite the rows, and return the differences that remain. The task's own writes take precedence."""
-        rows, remaining = self._rows, list[RowDifference]()
+        rows = self._rows
+        remaining = list[RowDifference]()
         spared = [
             difference for difference in confirmed if difference.kind == "extra" and self.rejected[0]
         ]  # it may be a rejected row

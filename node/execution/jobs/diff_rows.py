@@ -52,7 +52,10 @@ class StreamRows:
     copy: StoredCopy
 
     def __init__(self, subject: Subject, name: str, index: int, on_read: Callable[[int], None]) -> None:
-        self._subject, self._name, self._index, self._on_read = subject, name, index, on_read
+        self._subject = subject
+        self._name = name
+        self._index = index
+        self._on_read = on_read
         self.plugins = plugins = subject.build_plugins(name)
         steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, name).transform]
         self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
@@ -64,8 +67,11 @@ class StreamRows:
             for field, value in table.get("set", {}).items()
             if value in _RUN_VALUES
         ]
-        self.seeks, self.rejected, self.step = False, (0, ""), ""
-        self._source_step, self._sink_step = f"source {plugins.source}", f"sink {plugins.spec.sink[index]['plugin']}"
+        self.seeks = False
+        self.rejected = (0, "")
+        self.step = ""
+        self._source_step = f"source {plugins.source}"
+        self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
 
     def _trace_field(self, field: str, first_step: int) -> str:
@@ -75,10 +81,12 @@ class StreamRows:
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
-        plugins, table = self.plugins, self.plugins.spec.sink[self._index]
+        plugins = self.plugins
+        table = self.plugins.spec.sink[self._index]
         if streams.has_placeholder(table) and not plugins.captures_changes:
             raise Permanent("the task collects its streams as one, and its sink separates them", code="not-comparable")
-        self.step, self.source = self._source_step, await plugins.create_source()
+        self.source = await plugins.create_source()
+        self.step = self._source_step
         stack.push_async_callback(self.source.shutdown)
         await self._transforms.open()
         await self._choose_key()
@@ -150,10 +158,8 @@ class StreamRows:
         self, selection: RowSelection, keeps: Callable[[Record], bool] | None = None
     ) -> AsyncGenerator[Batch, None]:
         """Yield at least the selected rows, after the transforms. `keeps`: filters the rows before them."""
-        letters, reason = (
-            DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields),
-            "",
-        )
+        letters = DeadLetters("", secrets=self.plugins.secret_values, list_hidden=self.plugins.list_hidden_fields)
+        reason = ""
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
             async for batch in batches:
                 self._on_read(len(batch.records))
@@ -162,7 +168,8 @@ class StreamRows:
                 letters.add_rejected_records(batch, self._source_step)
                 kept = batch if keeps is None else replace(batch, records=[*filter(keeps, batch.records)])
                 transformed = await self._transform_batch(kept, letters)
-                reason, letters.uncommitted = reason or next((letter.reason for letter in letters.uncommitted), ""), []
+                reason = reason or next((letter.reason for letter in letters.uncommitted), "")
+                letters.uncommitted = []
                 yield transformed
         self.rejected = letters.count, reason
 
@@ -191,11 +198,14 @@ class StreamRows:
 
     async def _collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         """Read all rows as a full run does, or all the ranges that the task has collected."""
-        request, section, covered = context.request, self.plugins.spec.range, self._subject.task.covered
+        request = context.request
+        section = self.plugins.spec.range
+        covered = self._subject.task.covered
         if section is not None and covered:
             whole = Range(field=section.field, from_=covered[0][0], to=covered[-1][1])
             request = replace(request, mode="range", range=whole, ranges=[(low, high) for low, high in covered])
-        self.source.source_state, self.source.schema = {}, Schema()
+        self.source.schema = Schema()
+        self.source.source_state = {}
         shards = await self.source.plan(request)
         request = replace(request, schema=protect_verbatim_fields(self.source.schema, self._steps))
         for shard in shards:

@@ -16,7 +16,8 @@ from node.problems import Refused
 from node.spec.companions import read_comparison
 
 POLL_SECONDS = 0.25
-STALL_SECONDS, CATCH_UP_SECONDS = 120.0, 3600.0
+STALL_SECONDS = 120.0
+CATCH_UP_SECONDS = 3600.0
 """A wait for the task ends if it makes no checkpoint for the first time, and at the latest after the second."""
 LOAD_SECONDS = 20.0
 """How long a comparison waits for a table that is being loaded."""
@@ -30,14 +31,17 @@ class Subject:
     task: ComparedTask
 
     def __init__(self, companion: JobPlugins, stream: str | None = None) -> None:
-        self.companion, self.comparison, self.stream = companion, read_comparison(companion.spec), stream
+        self.companion = companion
+        self.comparison = read_comparison(companion.spec)
+        self.stream = stream
         self._step: int | None = None
         self.synced_at = 0.0
         """The copy has all changes from before this time, by the clock of this node."""
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         """Read the state of the task. `catch_up`: start a run if it is idle."""
-        job, ask = self.companion.job, self.companion.process_host.ask
+        job = self.companion.job
+        ask = self.companion.process_host.ask
         assert ask is not None
         try:
             self.task = await ask(ReadComparedTask(job.tenant, self.comparison.task, self.stream, catch_up))
@@ -46,11 +50,13 @@ class Subject:
             raise error(f"the compared task cannot be read: {refused}", code="task") from None
         if (position := self.task.changes) is not None and position.step != self._step:
             ahead = max(0, position.at - time.time())
-            self._step, self.synced_at = position.step, position.synced_at - ahead - CLOCK_MARGIN
+            self._step = position.step
+            self.synced_at = position.synced_at - ahead - CLOCK_MARGIN
 
     def build_plugins(self, stream: str | None = None) -> JobPlugins:
         """Return the plugins as a run of the task has them, narrowed to a stream if one is given."""
-        task, job = self.task, self.companion.job
+        task = self.task
+        job = self.companion.job
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         job = replace(
             job, mode=self.companion.derive_plugins(job).spec.mode, plan=None,

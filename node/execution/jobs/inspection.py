@@ -94,11 +94,13 @@ class TaskInspector:
             return await self._inspect_copies(self._call.streams)
         if self._plugins.captures_changes:
             return await self._inspect_changes()
-        source, sizes = await self._plugins.create_source(), {}
+        source = await self._plugins.create_source()
+        sizes = {}
         try:
             if not str(self._plugins.spec.source.get("path")).startswith(("http://", "https://")):  # a whole download
                 await source.check_connection()
-            streams, warnings = await self._list_streams(source), await source.list_omissions()
+            streams = await self._list_streams(source)
+            warnings = await source.list_omissions()
             if len(streams) > 1 and self._call.estimate:
                 sizes = {stream.name: stream.records for stream in await source.discover()}
         finally:
@@ -123,17 +125,17 @@ class TaskInspector:
 
     async def _inspect_changes(self) -> Inspection:
         """The tables of a mirror, or the folders of a history, have their own rows, but share one identity."""
-        plugins, source = self._plugins, await self._plugins.create_source()
+        plugins = self._plugins
+        source = await self._plugins.create_source()
         changes = build_change_context(plugins.job, plugins.spec, plugins.registry)
         try:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
         finally:
             await source.shutdown()
-        shared, streams = await self._inspect_sink(plugins, 0), []
-        table, is_folder = (
-            locate_change_sink(plugins.spec, shared.table, plugins.registry),
-            not changes.interleaves_tables,
-        )
+        shared = await self._inspect_sink(plugins, 0)
+        streams = []
+        table = locate_change_sink(plugins.spec, shared.table, plugins.registry)
+        is_folder = not changes.interleaves_tables
         if not (is_folder or (changes.mirrors and has_placeholder(table))):
             return Inspection([InspectedStream(name="", sinks=[shared])], list(preview.warnings))
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
@@ -158,7 +160,8 @@ class TaskInspector:
         return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
 
     async def _inspect_sink(self, plugins: JobPlugins, index: int) -> InspectedSink:
-        table, task = plugins.spec.sink[index], plugins.job.key.task
+        table = plugins.spec.sink[index]
+        task = plugins.job.key.task
         self.step = f"sink {table['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)

@@ -222,7 +222,8 @@ class JobRun:
             self.plugins = await narrow_to_only_stream(self.plugins, source)
         finally:
             await source.shutdown()
-        self.job, self._step = self.plugins.job, ""
+        self.job = self.plugins.job
+        self._step = ""
 
     async def _warm_plugins(self) -> None:
         """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
@@ -299,7 +300,8 @@ class JobRun:
             return self._describe_early_stop()
         if publish and not pipeline.published:
             await pipeline.close()
-            progress, counts = pipeline.progress, pipeline.progress.counts
+            progress = pipeline.progress
+            counts = pipeline.progress.counts
             if error := explain_unusable_run(
                 counts.read, progress.records, counts.drops, min_records=self.job.min_records
             ):
@@ -389,7 +391,8 @@ def _describe_result(result: object) -> dict[str, Any]:
 
 def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, host: PluginHost) -> dict[str, Any]:
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
-    fault, key = classify_error(error, step, plugins.secret_values), plugins.key
+    fault = classify_error(error, step, plugins.secret_values)
+    key = plugins.key
     if not fault.expected:
         where = locate_error(error)
         host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=fault.message, where=where)

@@ -47,7 +47,8 @@ from plugins.option_decoding import find_nearest_name
 from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key
 
 MAX_SHARDS = 120_000
-MAX_PLAN_BYTES, MAX_COMPRESSED_BYTES = 24 << 20, 7 << 20
+MAX_PLAN_BYTES = 24 << 20
+MAX_COMPRESSED_BYTES = 7 << 20
 """Bytes. The plan and history of a larger run would not fit into a message between nodes."""
 PATIENT_ATTEMPTS = 2
 """Attempts at the plan in which a temporary error of one stream repeats it. After that the others run without it."""
@@ -72,7 +73,9 @@ class RunPlanner:
     """Plans one run. `step`: the plugin that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl, describe_error: DescribeError) -> None:
-        self._plugins, self._control, self._describe_error = plugins, control, describe_error
+        self._plugins = plugins
+        self._control = control
+        self._describe_error = describe_error
         self._source_step = self.step = f"source {plugins.source}"
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
@@ -117,7 +120,8 @@ class RunPlanner:
             **self._hints,
             "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
         }
-        shards, planned = list[ShardPlan](), list[StreamPlan]()
+        shards = list[ShardPlan]()
+        planned = list[StreamPlan]()
         for stream in chosen:
             plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
             planned += plan.streams
@@ -129,7 +133,8 @@ class RunPlanner:
 
     async def choose_streams(self, source: Source) -> list[StreamPlan]:
         """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
-        job, chosen = self._plugins.job, []
+        job = self._plugins.job
+        chosen = []
         names = await source.list_streams()
         unmatched = find_unmatched_patterns(self._plugins, names)
         await bind_shared_names(self._plugins, names)
@@ -194,7 +199,8 @@ class RunPlanner:
             return FixedPlan((), streams=(self._mark_stream_failed(stream, error),))
         self._temporary.clear()
         (agreed,) = plan.streams
-        warnings, self._warnings = [*agreed.warnings, *self._warnings], []
+        warnings = [*agreed.warnings, *self._warnings]
+        self._warnings = []
         schema = "" if plan.schema is None else msgspec.json.encode(plan.schema).decode()
         return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema, warnings=warnings),))
 
@@ -231,8 +237,10 @@ class RunPlanner:
         return plan
 
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
-        self.step, job = self._source_step, plugins.job
-        source.source_state, source.schema = {}, Schema()
+        self.step = self._source_step
+        job = plugins.job
+        source.schema = Schema()
+        source.source_state = {}
         source.highest_cursor = None
         request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
@@ -319,7 +327,8 @@ def _continues_stream(stream: StreamPlan, state: StreamState) -> bool:
 
 async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
     """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
-    job, spec = plugins.job, plugins.spec
+    job = plugins.job
+    spec = plugins.spec
     if not streams.needs_source_key(spec, plugins.registry):
         return plugins
     stream = streams.choose_stream_settings(
@@ -328,7 +337,8 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     stream = replace(stream, generation=job.generation, task_generation=job.generation)
     if (state := job.stream_states.get("")) and state.published and state.plan.generation == job.generation:
         stream = _keep_published_settings(plugins, stream, state.plan)
-    narrowed, since = plugins.derive_plugins(replace(job, stream=stream)), job.since
+    narrowed = plugins.derive_plugins(replace(job, stream=stream))
+    since = job.since
     if since is not None and narrowed.spec.incremental is not None:
         if narrowed.spec.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.spec)):
             raise Permanent(f"lag needs a key, and {stream.warnings[0]}; set key in [sink], or remove lag", code="key")
@@ -339,7 +349,9 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
 
 async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: str) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
-    job, spec, state = plugins.job, plugins.spec, plugins.job.stream_states.get(name)
+    job = plugins.job
+    spec = plugins.spec
+    state = plugins.job.stream_states.get(name)
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
@@ -451,7 +463,8 @@ def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[s
 
 async def check_cursor_field(plugins: JobPlugins, source: Source, chosen: Sequence[StreamPlan]) -> None:
     """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
-    spec, section = plugins.spec, plugins.spec.incremental
+    spec = plugins.spec
+    section = plugins.spec.incremental
     if section is None or any(state.published for state in plugins.job.stream_states.values()):
         return
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]

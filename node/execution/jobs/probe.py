@@ -27,7 +27,8 @@ PROBE_TIMEOUT = 15.0
 """Seconds. The answer must come before a client gives up."""
 CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
-TEST, LIST = "test-connection", "list-streams"
+TEST = "test-connection"
+LIST = "list-streams"
 """The `shard` in the key of a job of the kind "try" that probes a connection."""
 MAX_CURSORS = 12
 MAX_COUNTED_ROWS = 1_000_000
@@ -133,7 +134,8 @@ async def _list_streams(source: Source[Any], context: PluginContext, plugin: str
 
 def _describe_stream(stream: Stream) -> ConnectionStream:
     """Propose only a time of change as the cursor: with an id or a time of creation, updates would be missed."""
-    fields, key = stream.schema.fields, list(stream.schema.key)
+    fields = stream.schema.fields
+    key = list(stream.schema.key)
     times = [field.name for field in fields if field.type.kind in ("timestamp", "datetime")]
     others = [field.name for field in fields if field.type.kind == "date" or field.type.kind in INTEGER_RANGES]
     cursor = next((name for name in times if _CHANGE_TIME.fullmatch(name.lower().replace("_", ""))), None)

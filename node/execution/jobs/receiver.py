@@ -136,7 +136,8 @@ class DeliveryReceiver:
             await self._close_run()
 
     async def _close_run(self) -> None:
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         if run is not None:
             await run.close()
 
@@ -152,8 +153,12 @@ class _ReceivedRun:
         rules: SiteRules,
         pacer: Pacer,
     ) -> None:
-        job, run = plugins.job, begin.run
-        self._begin, self._run, self._session, self._rules = begin, run, session, rules
+        job = plugins.job
+        run = begin.run
+        self._begin = begin
+        self._run = run
+        self._session = session
+        self._rules = rules
         self._pacer = pacer
         stream = StreamPlan(run.stream, label=run.label) if run.stream else None
         key = replace(job.key, task=make_site_task_id(job.key.task, job.site), run=_format_run(run.number))
@@ -184,7 +189,8 @@ class _ReceivedRun:
 
     async def check_head(self) -> None:
         """End the session with a `Mismatch` unless the sink is where the site expects it."""
-        plugin, spec = await self._plugins.create_sink(0), self._plugins.spec
+        plugin = await self._plugins.create_sink(0)
+        spec = self._plugins.spec
         self._sink = ShardSink(plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None)
         self._sink.after_reject = self._pacer.end_step
         if isinstance(plugin, Verifiable):
@@ -193,7 +199,9 @@ class _ReceivedRun:
             await self._check_position(plugin)
 
     async def _check_history(self, plugin: Verifiable) -> None:
-        begin, run, this = self._begin, self._run, (self._run.generation, self._run.number)
+        begin = self._begin
+        run = self._run
+        this = (self._run.generation, self._run.number)
         history = await plugin.read_history(self._context.task)
         identity = msgspec.json.decode(history.identity or "{}", type=SiteIdentity)
         published = (history.generation, _parse_run(history.run))
@@ -230,7 +238,8 @@ class _ReceivedRun:
                 raise Permanent(f"published records are missing: {missing}", code="sink-behind")
 
     async def _check_position(self, plugin: Sink) -> None:
-        begin, run = self._begin, self._run
+        begin = self._begin
+        run = self._run
         if plugin.effect is Effect.AT_LEAST_ONCE:  # it stores no position
             return
         if head := _decode_head((await self._open_sink()).position):
@@ -252,7 +261,8 @@ class _ReceivedRun:
                 self._end_with_mismatch(self._head, is_published=True, newest=this)
             if self._identity is not None and isinstance(self._sink.plugin, Verifiable):
                 await self._sink.plugin.write_identity(self._context.task, msgspec.json.encode(self._identity).decode())
-            self._sink.position, self._is_open = (await self._sink.plugin.open(self._context)).position, True
+            self._sink.position = (await self._sink.plugin.open(self._context)).position
+            self._is_open = True
             stored = _decode_head(self._sink.position)
             if stored is not None and isinstance(self._sink.plugin, Verifiable) and stored.id != self._head.id:
                 raise PositionMoved(None)
@@ -287,7 +297,8 @@ class _ReceivedRun:
         return False
 
     async def _write_spool(self, spool: Spool, sink: ShardSink) -> None:
-        is_full, self._spool = True, None
+        is_full = True
+        self._spool = None
         with contextlib.closing(spool):
             for write in spool.iter_writes():
                 if is_full:
@@ -297,7 +308,9 @@ class _ReceivedRun:
                 is_full = await self._write_to_sink(write)
 
     async def commit(self, commit: wire.Commit) -> None:
-        sink, run, before = await self._open_sink(), self._run, self._head
+        sink = await self._open_sink()
+        run = self._run
+        before = self._head
         if self._spool is not None:
             await self._write_spool(self._spool, sink)
         elif commit.may_wait and not sink.plugin.needs_commit and self._weight < MAX_UNCOMMITTED_WEIGHT // 4:
@@ -311,7 +324,10 @@ class _ReceivedRun:
                 break
             self._records -= refused
         self._session.send(wire.Committed(head.id, head.sequence, len(self._letters.uncommitted)))
-        self._head, self._records, self._weight, self._letters.uncommitted = head, 0, 0, []
+        self._head = head
+        self._records = 0
+        self._weight = 0
+        self._letters.uncommitted = []
         self._report_notices()
         await self._session.flush()
 
@@ -343,7 +359,8 @@ class _ReceivedRun:
     async def close(self) -> None:
         if self._spool is not None:
             self._spool.close()
-        sink, self._sink = self._sink, None
+        sink = self._sink
+        self._sink = None
         if sink is not None:
             with contextlib.suppress(Exception):  # nothing that is committed depends on it
                 await sink.plugin.shutdown()

@@ -39,7 +39,9 @@ class SinkServer:
     def __init__(
         self, plugins: JobPlugins, control: JobControl, describe_error: Callable[[Exception], dict[str, Any]]
     ) -> None:
-        self._plugins, self._control, self._describe_error = plugins, control, describe_error
+        self._plugins = plugins
+        self._control = control
+        self._describe_error = describe_error
         self._sink: Sink | None = None
         self._is_open = False
         self._received: dict[int, Sequence[Record]] = {}
@@ -48,10 +50,8 @@ class SinkServer:
 
     async def serve_requests(self) -> None:
         """Answer requests until the caller is gone or the job must stop."""
-        ask, reader = (
-            self._plugins.process_host.ask,
-            FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES),
-        )
+        ask = self._plugins.process_host.ask
+        reader = FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES)
         assert ask is not None
         session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.job.key.run, reader)
         try:
@@ -103,7 +103,8 @@ class SinkServer:
 
     async def _call_method(self, request: SinkRequest, arguments: dict[str, Any], batch: Batch | None) -> Any:
         """Pass positional arguments as such, because a plugin may have given them other names."""
-        method, sink = request.method, self._sink
+        method = request.method
+        sink = self._sink
         assert sink is not None
         if method == "read_copy":
             assert isinstance(sink, Comparable)
@@ -141,7 +142,9 @@ class SinkServer:
         return refused
 
     async def _close_sink(self) -> None:
-        sink, self._sink, self._received = self._sink, None, {}
+        sink = self._sink
+        self._sink = None
+        self._received = {}
         async with contextlib.AsyncExitStack() as stack:
             if sink is not None:
                 stack.push_async_callback(sink.shutdown)

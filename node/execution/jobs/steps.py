@@ -23,14 +23,16 @@ class StepRunner:
     """`done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them."""
 
     def __init__(self, plugins: JobPlugins, emit: Callable[[JobReport], None]) -> None:
-        self._plugins, self._emit = plugins, emit
+        self._plugins = plugins
+        self._emit = emit
         self.done: int = plugins.job.resume or 0
         self.label = ""
         """Names the current step in errors."""
 
     async def run_steps(self) -> bool:
         """Run the steps that remain. Returns True, or raises the error of the first step that fails."""
-        job, steps = self._plugins.job, self._plugins.spec.steps
+        job = self._plugins.job
+        steps = self._plugins.spec.steps
         for step in steps[self.done :]:
             self.label = f"the records are published, but step {self.done + 1} ({step.program or 'sql'}) failed"
             self._emit(
@@ -62,7 +64,8 @@ class StepRunner:
             await sink.shutdown()
 
     async def _run_program(self, step: StepSpec) -> None:
-        plugins, program = self._plugins, ProgramStep()
+        plugins = self._plugins
+        program = ProgramStep()
         await plugins.initialize_plugin(program, build_program_table(step))
         variables = {
             "COLLECT_TASK": plugins.spec.name or plugins.job.key.task,

@@ -48,7 +48,10 @@ from plugins.capabilities import require_capability
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
-MAX_RECORDS, MAX_FIELDS, MAX_REASONS, MAX_VALUE_LENGTH = 5, 100, 10, 200
+MAX_RECORDS = 5
+MAX_FIELDS = 100
+MAX_REASONS = 10
+MAX_VALUE_LENGTH = 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
 QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
 STREAM_HINT = "sample_stream"
@@ -127,7 +130,8 @@ async def _sample_streams(
     await source.check_connection()
     for narrowed in await _narrow_to_streams(result, source, plugins, stream):
         plans = await source.plan(narrowed.build_request())
-        result.stream, result.shards = narrowed.stream_name, len(plans)
+        result.stream = narrowed.stream_name
+        result.shards = len(plans)
         if queues or plugins.replayable:
             try:
                 await _fill_sample(result, source, narrowed, plans, max_records)
@@ -146,7 +150,8 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
     modes = ["upsert" if changes.mirrors else "append"]
     find_unmatched_patterns(plugins, [*preview.keys])
     await bind_shared_names(plugins, [*preview.keys])
-    result.shards, result.warnings = 1, preview.warnings
+    result.shards = 1
+    result.warnings = preview.warnings
     result.streams = [
         StreamStatus(name=name, state="skipped")
         if changes.get_rules(name).skip
@@ -228,7 +233,8 @@ async def _fill_sample(
     changes: ChangeContext | None = None,
 ) -> None:
     """Add batches to `result` until it has enough records. With `changes`, read the table `result.stream`."""
-    transforms, left_out = create_transforms(plugins), Counter[str]()
+    transforms = create_transforms(plugins)
+    left_out = Counter[str]()
     await transforms.open()
     request = msgspec.structs.replace(plugins.build_request(), schema=source.schema)
     for plan in plans:
@@ -268,7 +274,8 @@ async def _fill_sample(
 
 def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None:
     """Set the types of the fields, and of the columns that the sinks would create for them."""
-    fields, records = schema.index_fields(), result.records
+    fields = schema.index_fields()
+    records = result.records
     result.fields = {}
     for name in dict.fromkeys([*fields, *(name for record in records for name in record)]):
         values = [record[name] for record in records if record.get(name) is not None]

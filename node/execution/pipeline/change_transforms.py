@@ -51,7 +51,8 @@ class ChangeTransforms(ShardTransforms):
         if all(field.name in _MARKER_FIELDS for field in batch.schema.fields) and not _has_rows(batch):
             return batch
         if batch.stream not in self._tables:
-            spec, job = self._plugins.spec, self._plugins.job
+            spec = self._plugins.spec
+            job = self._plugins.job
             steps = [*spec.transform, *streams.merge_stream_rules(spec, batch.stream).transform]
             plugins = self._plugins.derive_plugins(
                 replace(job, spec=msgspec.json.encode(replace(spec, transform=steps)))
@@ -126,7 +127,8 @@ def _trace_key(plugins: JobPlugins, batch: Batch) -> dict[str, str] | None:
 
 def _choose_key(plugins: JobPlugins, batch: Batch, result: Schema, traced: dict[str, str] | None) -> tuple[str, ...]:
     """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
-    own, declared = plugins.spec.sink[0].get("key", ()), result.index_fields().keys()
+    own = plugins.spec.sink[0].get("key", ())
+    declared = result.index_fields().keys()
     fits = own and ({*own} <= declared or plugins.spec.source.get("table") or not {*batch.schema.key} <= declared)
     if key := streams.merge_stream_rules(plugins.spec, batch.stream).key or (own if fits else ()):
         return tuple(key)
@@ -143,10 +145,12 @@ def _transform_changes(
     transforms: ShardTransforms, batch: Batch, traced: dict[str, str] | None, letters: DeadLetters
 ) -> Batch:
     """Return the deletes of a batch followed by its rows, with only the last change of each key."""
-    key, records = batch.schema.key, batch.records
+    key = batch.schema.key
+    records = batch.records
     last = [*{_format_key(record, key): record for record in records}.values()] if key else records
     deletes = [record for record in last if record.get(CHANGE) == "delete"]
-    rows, rejected = [record for record in last if record.get(CHANGE) != "delete"], letters.count
+    rows = [record for record in last if record.get(CHANGE) != "delete"]
+    rejected = letters.count
     result = transforms.apply(replace(batch, records=rows), letters)
     is_filtered = len(result.records) + letters.count - rejected < len(rows)
     if traced:

@@ -29,7 +29,9 @@ from node.execution.pipeline.sink_check import build_identity, encode_identity
 from node.execution.pipeline.sinks import ShardSinks
 from plugins.capabilities import CommitsFirstRun, require_capability
 
-MAX_RECORDS, MAX_BYTES, MAX_BATCHES = 1000, 1 << 20, 20
+MAX_RECORDS = 1000
+MAX_BYTES = 1 << 20
+MAX_BATCHES = 20
 """The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
 MAX_PLANNED_BYTES = 64 << 10
 """The largest source that is read while it is planned. It is read in vain if the sink declines."""
@@ -37,21 +39,25 @@ MAX_PLANNED_BYTES = 64 << 10
 
 def may_commit_first_run(plugins: JobPlugins) -> bool:
     """Check whether the job begins the first full run of a task, and its only sink can store such a run in one step."""
-    job, spec, past = plugins.job, plugins.spec, plugins.job.past
+    job = plugins.job
+    spec = plugins.spec
+    past = plugins.job.past
     if len(spec.sink) != 1 or past is None or past.last_run or past.later_runs or past.accept_sink:
         return False
     if job.mode != "full" or job.attempt > 1 or job.generation or job.origin or job.resume is not None or job.letters:
         return False
     if job.sink_nodes:
         return False
-    sink, source = plugins.registry.get_sink(str(spec.sink[0]["plugin"])), plugins.registry.get_source(plugins.source)
+    sink = plugins.registry.get_sink(str(spec.sink[0]["plugin"]))
+    source = plugins.registry.get_source(plugins.source)
     rereadable = source.replayable and not source.acknowledges
     return rereadable and issubclass(sink, CommitsFirstRun) and spec.sink[0].get("mode") in sink.first_run_modes
 
 
 def is_small_first_run(plugins: JobPlugins, source: Source) -> bool:
     """Check whether the job that has planned with this source should try `publish_small_run`."""
-    limits, size = plugins.spec.limits, source.planned_bytes
+    limits = plugins.spec.limits
+    size = source.planned_bytes
     limited = limits.rate or limits.rate_key or limits.shards or plugins.stream_name
     return size is not None and size <= MAX_PLANNED_BYTES and not limited and may_commit_first_run(plugins)
 
@@ -97,17 +103,21 @@ class DeferredSinks(ShardSinks):
         if self._attempted:
             await super().open()
         else:
-            self._attempted, self._held, self.opened_at = True, [], Checkpoint(committed_records=0)
+            self.opened_at = Checkpoint(committed_records=0)
+            self._attempted = True
+            self._held = []
             await self._create_sink(0)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         if self._held is None:
             return await super().write(batch, letters)
         self._held.append((batch, letters))
-        records, size = sum(len(held.records) for held, _ in self._held), sum(held.bytes for held, _ in self._held)
+        records = sum(len(held.records) for held, _ in self._held)
+        size = sum(held.bytes for held, _ in self._held)
         if records > MAX_RECORDS or size > MAX_BYTES or len(self._held) > MAX_BATCHES:
             await self._open_late()
-        refused, self._refused = self._refused, 0
+        refused = self._refused
+        self._refused = 0
         return len(batch.records) - refused
 
     async def commit(self, to: Checkpoint | None, on_refused: Callable[[int], Awaitable[None]]) -> None:
@@ -119,13 +129,17 @@ class DeferredSinks(ShardSinks):
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
         if self._held is not None and records is not None and await self._offer_run(self._held, to.position):
-            self._sinks[0].position, self._held, self.published = to.position, None, True
+            self._sinks[0].position = to.position
+            self._held = None
+            self.published = True
         else:
             await self._open_late()
             await super().finish_run(to, None if self._refused else records)
 
     async def _offer_run(self, held: list[tuple[Batch, DeadLetters]], position: Position) -> bool:
-        plugins, sink, batches = self._plugins, self._sinks[0], [batch for batch, _ in held]
+        plugins = self._plugins
+        sink = self._sinks[0]
+        batches = [batch for batch, _ in held]
         assert plugins.job.past is not None
         if not sink.plugin.typed:
             changed: list[str] = []
@@ -145,7 +159,8 @@ class DeferredSinks(ShardSinks):
 
     async def _open_late(self) -> None:
         """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         if held is None:
             return
         if self._plan is not None:

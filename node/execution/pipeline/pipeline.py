@@ -51,7 +51,8 @@ from node.execution.pipeline.transforms import check_batch_type
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
-_QUOTA_DELAY, _QUOTA_TIMEOUT = 15.0, 86_400.0
+_QUOTA_DELAY = 15.0
+_QUOTA_TIMEOUT = 86_400.0
 """Seconds until the usage of a tenant includes what a shard has stored, and for which it may make no progress."""
 
 
@@ -114,7 +115,9 @@ class Pipeline:
                 before = self._sinks.positions
                 await self.close()
                 self.progress.roll_back()
-                self._dirty, self._continues, self._bytes = False, False, 0
+                self._dirty = False
+                self._continues = False
+                self._bytes = 0
                 self._committed_at = self._now()  # otherwise every batch would get its own commit
                 if before == stuck:
                     raise Retryable("a sink reports that its position has moved, but it is unchanged") from None
@@ -144,7 +147,8 @@ class Pipeline:
             self.progress.send_report(now)
 
     async def _run_attempt(self) -> None:
-        self._step, self._first_pass = "", True
+        self._step = ""
+        self._first_pass = True
         await self._sinks.open()
         self._record_stage_time("sinks")
         stored = self._sinks.opened_at
@@ -187,7 +191,9 @@ class Pipeline:
 
     async def _read_source(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
-        self._read_to, self._at_first_batch, self._exhausted = resume, True, False
+        self._read_to = resume
+        self._at_first_batch = True
+        self._exhausted = False
         self.progress.start = resume
         self._sinks.activate_at_position(resume, self.progress.letters)
         if self._first_pass:
@@ -197,7 +203,8 @@ class Pipeline:
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
         if any(position is not None for position in self._sinks.positions):
             context = replace(context, interrupted=True)
-        self._may_flush, stream = context.changes.whole_transactions, source.collect(context)
+        self._may_flush = context.changes.whole_transactions
+        stream = source.collect(context)
         try:
             while (batch := await self._fetch_batch(stream)) is not None:
                 await self._process_batch(batch)
@@ -219,7 +226,8 @@ class Pipeline:
         """Let the sinks publish the run with their last commit, if they can."""
         if self._control.stop_reason is not StopReason.STOP:
             await self._await_background_commit()
-            self._step, self._control.shielded = "", True
+            self._step = ""
+            self._control.shielded = True
             try:
                 to = Checkpoint(self._read_to, max_cursor=self.progress.pending_cursor)
                 await self._sinks.finish_run(to, self.progress.count_publishable_records())
@@ -288,13 +296,15 @@ class Pipeline:
         skipped += self._sinks.pop_older_count()
         self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)
         self._dirty = self._dirty or not is_same_position(batch.end, self._read_to)
-        self._read_to, self._at_first_batch = batch.end, False
+        self._read_to = batch.end
+        self._at_first_batch = False
         self._bytes += batch.bytes
         self._new_bytes += batch.bytes if self._sinks.last_sink_active else 0
         await self._commit_if_due()
 
     async def _commit_if_due(self) -> None:
-        now, cadence = self._now(), self._cadence
+        now = self._now()
+        cadence = self._cadence
         if self._continues:
             if self._may_flush and self._sinks.needs_commit:
                 await self._commit_shielded(last=False, flush=True)
@@ -339,7 +349,8 @@ class Pipeline:
         """Return the transformed batch, and how many records the transforms dropped, not counting rejected ones."""
         # A second reading finds the same dead letters as the first; do not report them twice.
         letters = self.progress.letters if self._first_pass else DeadLetters("", secrets=set())
-        self._step, rejected_before = "", letters.count
+        self._step = ""
+        rejected_before = letters.count
         transformed = await self._transforms.transform_batch(batch, letters)
         self._record_stage_time("transforms")
         if self._first_pass:
@@ -378,8 +389,10 @@ class Pipeline:
     async def _write_checkpoint(self, *, last: bool) -> None:
         """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""
         position = self._read_to
-        self._dirty, self._bytes = False, 0
-        stored, stored_count = True, 0
+        self._dirty = False
+        self._bytes = 0
+        stored = True
+        stored_count = 0
 
         async def store_new_letters(unwritten: int) -> None:
             nonlocal stored, stored_count
@@ -406,7 +419,8 @@ class Pipeline:
         return stored
 
     async def _close_source(self) -> None:
-        source, self._source = self._source, None
+        source = self._source
+        self._source = None
         if source is not None:
             await source.shutdown()
 

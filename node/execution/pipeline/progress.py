@@ -87,7 +87,8 @@ class ShardProgress:
 
     def count_publishable_records(self) -> int | None:
         """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
-        live, job = self._live, self._job
+        live = self._live
+        job = self._job
         records = (self._initial_records or 0) + live.written
         obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.min_records)
         obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
@@ -163,7 +164,8 @@ class ShardProgress:
         self._max_cursor = self._pending_cursor
         if not stored:
             self._unsent_letters += self.list_uncommitted_letters()
-        self.letters.uncommitted, self.start = [], to
+        self.letters.uncommitted = []
+        self.start = to
         if moved:
             self.position = to
 
@@ -235,7 +237,8 @@ class ShardProgress:
         while len(self._unsent_letters) > chunk_size:
             self._emit_report(tuple(self._unsent_letters[:chunk_size]))
             del self._unsent_letters[:chunk_size]
-        last, self._unsent_letters = tuple(self._unsent_letters), []
+        last = tuple(self._unsent_letters)
+        self._unsent_letters = []
         return last
 
     def _emit_report(self, letters: tuple[DeadLetter, ...]) -> None:

@@ -137,7 +137,8 @@ def is_replaced_on_accept(error: str) -> bool:
 
 
 def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
-    history, identity = sink.history, sink.identity
+    history = sink.history
+    identity = sink.identity
     superseded = _find_newest_generation(sink) > job.generation
     unknown = _has_unknown_run(job, past, sink)
     # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
@@ -176,7 +177,8 @@ def _has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
 
 
 def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
-    history, identity = sink.history, sink.identity
+    history = sink.history
+    identity = sink.identity
     if not _has_later_run(job, past, history) or history.run in past.later_runs:
         return False
     if history.run != job.sink_run:
@@ -192,7 +194,8 @@ def _has_job_begun(job: Job) -> bool:
 
 
 def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
-    history, expected = sink.history, past.last_run_with_records
+    history = sink.history
+    expected = past.last_run_with_records
     if not expected or (history.generation, history.run) >= (job.generation, expected):
         hint = "If another program removes them on purpose, set expect.consumed = true"
         return sink.missing and f"published records are missing: {sink.missing}. {hint}"
@@ -214,7 +217,9 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
 
     `task`: the id of a member of a bundle.
     """
-    job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
+    job = plugins.job
+    past = plugins.job.past
+    task = task or plugins.job.key.task
     if past is None:
         return
     facts = await _read_sink_facts(plugins, index, sink, task, past)
@@ -237,10 +242,12 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Verifiable, *, task
 
 
 async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Verifiable, task: str, past: TaskPast) -> SinkFacts:
-    job, spec = plugins.job, plugins.spec
+    job = plugins.job
+    spec = plugins.spec
     history = await sink.read_history(task)
     identity = decode_identity(history.identity)
-    missing, has_leftovers = "", False
+    missing = ""
+    has_leftovers = False
     own = identity is None or identity.belongs_to_task(past) or past.accept_sink
     if job.mode != "full" and own and history.run and history.generation == job.generation:
         missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
@@ -357,7 +364,8 @@ async def require_shards(plugins: JobPlugins, index: int, sink: Verifiable, repo
 
     `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
     """
-    job, past = plugins.job, plugins.job.past
+    job = plugins.job
+    past = plugins.job.past
     if past is None or not reported:
         return
     if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):

@@ -78,7 +78,8 @@ class ShardSink:
             if count != len(refused.errors):
                 raise build_foreign_record_error(refused) from refused
             return count
-        self.position, self._uncommitted = self.position if to is None else to.position, []
+        self.position = self.position if to is None else to.position
+        self._uncommitted = []
         return 0
 
     async def commit_empty_stream(self) -> None:
@@ -135,7 +136,8 @@ class ShardSinks:
             await self._open_sink(index)
 
     async def _create_sink(self, index: int) -> None:
-        spec, job = self._plugins.spec, self._plugins.job
+        spec = self._plugins.spec
+        job = self._plugins.job
         self.step = f"sink {spec.sink[index]['plugin']}"
         plugin = await self._plugins.create_sink(index)
         earlier_rejects = DeadLetters(
@@ -161,7 +163,8 @@ class ShardSinks:
 
         `records`: those of the run; None if it cannot be published yet.
         """
-        plugins, (sink, *others) = self._plugins, self._sinks
+        plugins = self._plugins
+        (sink, *others) = self._sinks
         if others or not records or sink.position is not None or plugins.job.key.kind != "solo":
             return
         if not isinstance(sink.plugin, CommitsAndPublishes) or plugins.job.letters:
@@ -170,7 +173,8 @@ class ShardSinks:
         if isinstance(sink.plugin, Verifiable):  # as before any publish
             await verify_sink(plugins, 0, sink.plugin)
         if plugins.replayable and await sink.plugin.commit_and_publish(to, plugins.build_summary(0, ("0",), records)):
-            sink.position, self.published = to.position, True
+            sink.position = to.position
+            self.published = True
 
     @property
     def positions(self) -> list[Position]:
@@ -238,9 +242,11 @@ class ShardSinks:
         """Write the batch to all sinks that take part. Returns how many records the last sink took (0 if it
         takes no part).
         """
-        taken, plain = 0, None
+        taken = 0
+        plain = None
         for sink in self._sinks:
-            taken, self.step = 0, sink.step
+            taken = 0
+            self.step = sink.step
             if not (sink.plugin.typed or plain):
                 plain = to_json_batch(batch, self._plugins.count_changed_values)
             given = batch if sink.plugin.typed or plain is None else plain

@@ -341,7 +341,9 @@ class Runner:
 
     def _can_run_inline(self, plugins: JobPlugins) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
-        spec, registry, kind = plugins.spec, self._host.registry, plugins.job.key.kind
+        spec = plugins.spec
+        registry = self._host.registry
+        kind = plugins.job.key.kind
         if is_companion(spec) or plugins.job.sink_nodes:
             return False
         if kind == "steps":

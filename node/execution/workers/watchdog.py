@@ -30,7 +30,8 @@ MAX_STEP = 1.0
 UNRESPONSIVE_AFTER = 2.0
 """Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
 
-STRAIN_CPU, STRAIN_SECONDS = 1.0, 10.0
+STRAIN_CPU = 1.0
+STRAIN_SECONDS = 10.0
 """A worker that computes for this long without a pause counts as strained for the following seconds."""
 
 HANG_CPU = 60.0
@@ -242,7 +243,8 @@ class MemoryLimits:
     def find_workers_over_limit(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
         """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
-        self.largest, self.used = max(sizes.values(), default=0), {}
+        self.largest = max(sizes.values(), default=0)
+        self.used = {}
         for index, size in list(sizes.items()):
             if self.worker_limit is not None and size > self.worker_limit:
                 del sizes[index]

@@ -97,7 +97,9 @@ class WorkerPool:
     """The workers of one node. The members of a dead worker's bundles leave them."""
 
     def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
-        self._owner, self._size, self._memory = owner, size, memory
+        self._owner = owner
+        self._size = size
+        self._memory = memory
         self.suspects = Suspects()
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
@@ -244,7 +246,8 @@ class WorkerPool:
         if worker is None:
             return False
         if probation and not worker.load:
-            worker.reserved_for, worker.probation = task, probation
+            worker.reserved_for = task
+            worker.probation = probation
         worker.start_job(job, timeout)
         return True
 
@@ -338,7 +341,8 @@ class WorkerPool:
             worker.probation -= elapsed
             if worker.probation <= 0 and worker.watchdog.responsive:
                 self.suspects.end_probation(worker.reserved_for)
-                worker.reserved_for, worker.turn_began = "", _get_loop_time()
+                worker.turn_began = _get_loop_time()
+                worker.reserved_for = ""
 
     # ---- what workers report
 
@@ -374,7 +378,8 @@ class WorkerPool:
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
         fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
         cannot_start = verdict.fault == "host" and not worker.ready
-        jobs, worker.jobs = worker.jobs, {}
+        jobs = worker.jobs
+        worker.jobs = {}
         for index, last in enumerate(jobs.values()):
             state = "failed" if cannot_start or (fails and not index) else "stopped"
             self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
@@ -392,7 +397,8 @@ def _is_worker_replaceable(worker: Worker, *, urgent: bool) -> bool:
     """Check whether the worker is idle and may make room for another tenant. `urgent`: that one has no worker."""
     if worker.load:
         return False
-    idle, turn = _get_loop_time() - worker.idle_since, _get_loop_time() - worker.turn_began
+    idle = _get_loop_time() - worker.idle_since
+    turn = _get_loop_time() - worker.turn_began
     return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
 
 

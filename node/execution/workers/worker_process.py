@@ -84,7 +84,10 @@ class Worker(asyncio.Protocol):
 
     def __init__(self, owner: WorkerOwner, pool: WorkerListener, tenant: str, scopes: Scopes = ()) -> None:
         loop = asyncio.get_running_loop()
-        self._owner, self._pool, self.tenant, self.scopes = owner, pool, tenant, scopes
+        self._owner = owner
+        self._pool = pool
+        self.tenant = tenant
+        self.scopes = scopes
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
         self._unsent = [encode_frame(owner.setup)]
@@ -155,7 +158,8 @@ class Worker(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._write_unsent_frames, self._transport)
 
     def _write_unsent_frames(self, transport: asyncio.Transport) -> None:
-        frames, self._unsent = self._unsent, []
+        frames = self._unsent
+        self._unsent = []
         if not transport.is_closing():
             transport.write(b"".join(frames))
 
@@ -164,7 +168,9 @@ class Worker(asyncio.Protocol):
         try:
             process = psutil.Process(self.pid)
             with process.oneshot():
-                used, times, status = process.memory_info(), process.cpu_times(), process.status()
+                used = process.memory_info()
+                times = process.cpu_times()
+                status = process.status()
         except psutil.Error:  # it has just exited
             self.memory = 0
             return
@@ -177,7 +183,8 @@ class Worker(asyncio.Protocol):
             self.kill(verdict)
 
     def kill(self, verdict: KillReason) -> None:
-        self._kill_reason, self.leaving = verdict, True
+        self._kill_reason = verdict
+        self.leaving = True
         self._process.kill()
         self.disconnect()  # a child process may keep the other end of the socket open
 
@@ -205,7 +212,8 @@ class Worker(asyncio.Protocol):
                 case BundleProgress():
                     self._on_bundle_progress(message)
                 case Ready():
-                    self.ready, self.turn_began = True, asyncio.get_running_loop().time()
+                    self.turn_began = asyncio.get_running_loop().time()
+                    self.ready = True
                 case Heartbeat(committing):
                     self.watchdog.record_heartbeat(committing)
                 case PluginLogged(event, fields):
@@ -251,7 +259,8 @@ class Worker(asyncio.Protocol):
 
     def _notify_if_idle(self) -> None:
         if not self.load:
-            self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
+            self.idle_since = asyncio.get_running_loop().time()
+            self.idle_cpu = 0.0
             self._pool.on_idle(self)
 
     async def _reap_and_report_exit(self) -> None:

@@ -102,7 +102,8 @@ class OidcClient:
     """`ca_file`: certificates to trust in addition to the default ones."""
 
     def __init__(self, settings: MeshSettings, ca_file: Path | None) -> None:
-        self._settings, self._ca_file = settings, ca_file
+        self._settings = settings
+        self._ca_file = ca_file
         self._tls: ssl.SSLContext | None = None
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
@@ -115,7 +116,8 @@ class OidcClient:
 
     async def begin_login(self, redirect_uri: str) -> LoginStart:
         """Build the URL at which a person signs in. The provider checks `redirect_uri`."""
-        provider, verifier = self.get_provider(), secrets.token_urlsafe(48)
+        provider = self.get_provider()
+        verifier = secrets.token_urlsafe(48)
         url = URL((await self._fetch_metadata(provider)).authorization_endpoint).update_query(
             response_type="code",
             client_id=provider.client_id,
@@ -147,7 +149,8 @@ class OidcClient:
         claims = _verify_id_token(issued.id_token, keys, provider)
         if claims["nonce"] != _hash_base64url(f"nonce {given.verifier}"):
             raise _build_login_error("the ID token is for another sign-in")
-        claims, trouble = _drop_unverified_email(claims), ""
+        claims = _drop_unverified_email(claims)
+        trouble = ""
         wanted = {"email", *(rule.claim for rule in provider.rules)}
         if metadata.userinfo_endpoint and issued.access_token and not wanted <= claims.keys():
             try:
@@ -212,7 +215,8 @@ def _verify_id_token(token: str, keys: dict[str, Any], provider: OidcProvider) -
     import jwt
 
     try:
-        key_set, name = jwt.PyJWKSet.from_dict(keys), jwt.get_unverified_header(token).get("kid")
+        key_set = jwt.PyJWKSet.from_dict(keys)
+        name = jwt.get_unverified_header(token).get("kid")
         claims: dict[str, Any] = jwt.decode(
             token,
             key_set[name] if name else key_set.keys[0],

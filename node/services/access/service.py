@@ -31,7 +31,8 @@ class AccessService(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._tokens, self._oidc = TokenManager(host), OidcClient(host.settings, host.config.network.ca_file)
+        self._tokens = TokenManager(host)
+        self._oidc = OidcClient(host.settings, host.config.network.ca_file)
         self.parts = (self._tokens,)
 
     def list_owned(self, tenant: str) -> Mapping[str, Sequence[str]]:

@@ -53,11 +53,13 @@ class TokenManager:
     tag = "access"
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._store = host, host.access
+        self._host = host
+        self._store = host.access
 
     def _list_token_records(self, tenant: str | None) -> list[AccessTokenRecord]:
         """List the records of one tenant, or all records if `tenant` is None."""
-        records, epoch = self._store.list_records(time.time()), self._host.settings.get_tenant_epoch(tenant)
+        records = self._store.list_records(time.time())
+        epoch = self._host.settings.get_tenant_epoch(tenant)
         return [record for record in records if tenant in (None, record.tenant) and record.tenant_epoch >= epoch]
 
     @get("/v1/access-tokens", role="admin", scope="tenant")
@@ -109,7 +111,8 @@ class TokenManager:
             )
         if tenant is not None and tenant not in self._host.quotas.tenants:
             raise build_not_found(f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
-        now, text = time.time(), generate_token()
+        now = time.time()
+        text = generate_token()
         same_name = [
             record for record in self._list_token_records(tenant) if (record.name, record.tenant) == (name, tenant)
         ]

@@ -32,7 +32,9 @@ MEASURE_SECONDS = 10.0
 
 class ChangeWatcher:
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core, self._sources = host, host.core, SourceReleases(host)
+        self._host = host
+        self._core = host.core
+        self._sources = SourceReleases(host)
         self._watched: set[TaskId] = set()
 
     def watch_task(self, task: LiveTask) -> None:
@@ -70,7 +72,8 @@ class ChangeWatcher:
         return TaskReader(self._core, task_id, read_wall_ms(), ledger).live_task
 
     def list_symptoms(self) -> Iterator[Symptom]:
-        now_ms, limit = read_wall_ms(), self._host.settings.get(SLOT_LAG)
+        now_ms = read_wall_ms()
+        limit = self._host.settings.get(SLOT_LAG)
         for task in self._list_tasks():
             size = self._core.slot_sizes.get(task.id)
             changes = describe_changes(task, now_ms, size)
@@ -95,7 +98,8 @@ class ChangeWatcher:
         while True:
             await asyncio.sleep(MEASURE_SECONDS)
             for task in self._list_tasks():
-                table, owner = task.effective.spec.source, format_owner(str(task.id), task.group.created_ms)
+                table = task.effective.spec.source
+                owner = format_owner(str(task.id), task.group.created_ms)
                 if table.get("temporary_slot") or not self._host.registry.format_release(table, owner):
                     continue
                 slot = (describe_changes(task, read_wall_ms()) or ChangeStatus()).slot or ""
@@ -115,17 +119,20 @@ def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit
 
     `limit`: the seconds of lag that are allowed. With a schedule, they count from the run that should have caught up.
     """
-    lag, size = changes.lag_s or 0, max(changes.lag_bytes or 0, changes.retained_bytes or 0)
+    lag = changes.lag_s or 0
+    size = max(changes.lag_bytes or 0, changes.retained_bytes or 0)
     since_ms = now_ms - int(lag * 1000)
     is_late = now_ms - (task.find_next_start_time(since_ms) if task.scheduled else since_ms) > limit * 1000
     if (changes.slot or changes.retained_bytes is not None) and (is_late or size > MAX_SLOT_BYTES):
-        rule, cause = "replication_slot", "a replication slot keeps the log of the source, which can fill its disk"
+        rule = "replication_slot"
+        cause = "a replication slot keeps the log of the source, which can fill its disk"
         text = (
             f"the slot {changes.slot or 'of the task'} is {format_duration(lag)} behind, and keeps {size >> 20:,} MiB "
             "of log; let the task catch up, or delete it to drop the slot"
         )
     elif is_late and (task.recurring or task.find_next_request()):
-        rule, cause = "change_lag", "a copy is far behind the log of its source"
+        rule = "change_lag"
+        cause = "a copy is far behind the log of its source"
         text = f"it is {format_duration(lag)} behind; let it catch up before the source discards its log"
     else:
         return

@@ -79,7 +79,8 @@ class AlertSender:
         if receiver.kind == "apprise":
             await _send_with_apprise(url, message, self._rules)
             return
-        address, headers = receiver.parse_url(url), _build_headers(receiver.user, password)
+        address = receiver.parse_url(url)
+        headers = _build_headers(receiver.user, password)
         if receiver.kind == "email":
             await self._rules.check_host(address.host or "", address.port or 25)
             await asyncio.to_thread(self._send_email, receiver, message, url=address, password=password)
@@ -104,9 +105,14 @@ class AlertSender:
         from email.message import EmailMessage
         from email.utils import formatdate, make_msgid
 
-        mail, host, tls = EmailMessage(), url.host or "", ssl.create_default_context()
-        mail["From"], mail["To"], mail["Subject"] = receiver.from_, ", ".join(receiver.to), message.subject
-        mail["Date"], mail["Message-ID"] = formatdate(), make_msgid(domain=host)
+        mail = EmailMessage()
+        host = url.host or ""
+        tls = ssl.create_default_context()
+        mail["From"] = receiver.from_
+        mail["To"] = ", ".join(receiver.to)
+        mail["Subject"] = message.subject
+        mail["Date"] = formatdate()
+        mail["Message-ID"] = make_msgid(domain=host)
         mail.set_content(message.text, cte="quoted-printable")
         if self._rules.ca_file:
             tls.load_verify_locations(self._rules.ca_file)
@@ -138,7 +144,8 @@ async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRule
     environment = {name: os.environ[name] for name in APPRISE_VARIABLES if name in os.environ} | {"NETRC": os.devnull}
     if rules.proxy:
         environment |= {"http_proxy": rules.proxy, "https_proxy": rules.proxy, "no_proxy": ",".join(rules.no_proxy)}
-    pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    pipe = asyncio.subprocess.PIPE
+    devnull = asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
     command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.apprise_process")
     process = await asyncio.create_subprocess_exec(

@@ -17,7 +17,8 @@ def summarize_alert(alert: AlertGroup) -> str:
     """Summarize an alert in one line, such as "17 tasks: records below normal"."""
     if not alert.examples:
         return alert.cause
-    first, count = alert.examples[0], alert.count - alert.muted or alert.count
+    first = alert.examples[0]
+    count = alert.count - alert.muted or alert.count
     if not first.name:
         return first.text.partition("; ")[0]
     noun = "tasks" if first.task else "nodes"
@@ -67,7 +68,8 @@ class AlertMessage(NamedTuple):
 
     def to_webhook(self) -> dict[str, Any]:
         """Build Alertmanager's webhook payload, version 4. The group is one alert, however many tasks it has."""
-        alert, entry = self.alert, self._build_alert(NO_END)
+        alert = self.alert
+        entry = self._build_alert(NO_END)
         return {
             "version": "4",
             "groupKey": f'{{}}:{{id="{alert.id}"}}',

@@ -47,7 +47,9 @@ class PluginAlerts:
 
     @handles
     async def _keep_alert(self, call: KeepAlert) -> None:
-        entries, task, cause = self._by_tenant.setdefault(call.tenant, {}), call.task, normalize_error(call.text)
+        entries = self._by_tenant.setdefault(call.tenant, {})
+        task = call.task
+        cause = normalize_error(call.text)
         example = AlertExample(call.name or task, call.text, task)
         symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
         entries.pop((task, cause), None)

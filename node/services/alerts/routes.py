@@ -37,8 +37,10 @@ class AlertRoutes:
 
         If an alert with the same text is already firing, only its end and severity change.
         """
-        tenant, now = caller.tenant or body.tenant, datetime.now(UTC)
-        name, alerts = hash_to_id(tenant, MANUAL, body.text), self._store.alerts.get_all_values()
+        tenant = caller.tenant or body.tenant
+        now = datetime.now(UTC)
+        name = hash_to_id(tenant, MANUAL, body.text)
+        alerts = self._store.alerts.get_all_values()
         known = alerts.get(name)
         count = sum((alert.tenant, alert.rule) == (tenant, MANUAL) for alert in alerts.values())
         if not known and count >= MAX_PER_TENANT:

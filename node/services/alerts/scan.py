@@ -45,8 +45,10 @@ class SymptomScanner:
     """`groups`: the result of the last scan; None before the first. `notices`: its findings that raise no alert."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core = host, host.core
-        self.raised, self.stalls = PluginAlerts(host), StallDetector(host)
+        self._host = host
+        self._core = host.core
+        self.raised = PluginAlerts(host)
+        self.stalls = StallDetector(host)
         self.changes = ChangeWatcher(host)
         self.groups: list[AlertGroup] | None = None
         self.notices: list[AlertGroup] = []
@@ -58,7 +60,9 @@ class SymptomScanner:
     async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
         await self.stalls.begin_scan()
-        all_symptoms, spent, began = [*self._scan_node(), *self.raised.list_symptoms()], 0.0, time.thread_time()
+        all_symptoms = [*self._scan_node(), *self.raised.list_symptoms()]
+        spent = 0.0
+        began = time.thread_time()
         checked = CheckedTasks()
         for symptoms in self._scan_tasks(checked):
             all_symptoms += (
@@ -66,7 +70,8 @@ class SymptomScanner:
             )
             if (took := time.thread_time() - began) > YIELD_AFTER:
                 await asyncio.sleep(0)
-                spent, began = spent + took, time.thread_time()
+                spent = spent + took
+                began = time.thread_time()
         all_symptoms += self.changes.list_symptoms()
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
@@ -111,8 +116,10 @@ class SymptomScanner:
 
     def _scan_tasks(self, checked: CheckedTasks) -> Iterator[list[Symptom]]:
         """Yield the symptoms in small steps, so that the caller can let other work run in between."""
-        settings, scheduler = self._host.settings, self._core.scheduler
-        rules, linger = settings.get_all_values(RULES), 3 * settings.get(WAIT) + 3
+        settings = self._host.settings
+        scheduler = self._core.scheduler
+        rules = settings.get_all_values(RULES)
+        linger = 3 * settings.get(WAIT) + 3
         behind: dict[str, list[TaskLag]] = {}
         # Not `scheduler.owned_slots`: it lacks the slots whose tasks are all in the archive.
         for slot, ledger in list(self._core.replicator.ledgers.items()):
@@ -189,7 +196,8 @@ class SymptomScanner:
 
 
 def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:
-    now, task = read_wall_ms(), str(live_task.id)
+    now = read_wall_ms()
+    task = str(live_task.id)
     if (lag := live_task.measure_lag(now)) is not None and not is_companion_name(live_task.group.name):
         push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
         late = live_task.measure_lateness(now) or 0

@@ -21,7 +21,8 @@ from node.services.alerts.store import AlertLog, AlertStore
 
 log = get_logger(__name__)
 
-MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL = 0.25, 5.0
+MIN_ROUND_INTERVAL = 0.25
+MAX_ROUND_INTERVAL = 5.0
 """Seconds between two rounds. Within these bounds, six rounds fit into `alerts.wait`."""
 
 
@@ -31,7 +32,8 @@ class AlertService(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._store, self._scan = AlertStore(host), SymptomScanner(host)
+        self._store = AlertStore(host)
+        self._scan = SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
         self.parts = (AlertRoutes(self._store), self._steward, self._scan.raised, self._scan.stalls)
 
@@ -91,7 +93,8 @@ class AlertService(Service):
 
     async def _repeat_step(self, step: Callable[[], Awaitable[float | None]]) -> None:
         """Call `step` for ever. It may return the minimum pause until its next call; a new `alerts.wait` ends that."""
-        changed, min_pause = asyncio.Event(), 0.0
+        changed = asyncio.Event()
+        min_pause = 0.0
         self.host.settings.add_listener(WAIT.key, changed.set)
         while True:
             changed.clear()

@@ -46,7 +46,8 @@ class Receiver(RequestBody, kw_only=True):
 
     def parse_url(self, text: str) -> URL:
         """Raise ValueError if this kind cannot use the URL."""
-        url, scheme = URL(text), "smtp" if self.kind == "email" else "http"
+        url = URL(text)
+        scheme = "smtp" if self.kind == "email" else "http"
         if url.scheme not in (scheme, f"{scheme}s") or not url.host:
             raise ValueError(f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}")
         return url

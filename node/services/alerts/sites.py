@@ -27,11 +27,13 @@ _CAUSES = {
 def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
     """Yield one symptom for each site and cause."""
     for site in sites:
-        names, texts = {task.task: task.name for task in site.tasks}, dict[tuple[str, str | None], list[str]]()
+        names = {task.task: task.name for task in site.tasks}
+        texts = dict[tuple[str, str | None], list[str]]()
         for problem in site.problems:
             texts.setdefault((problem.status, problem.task), []).append(problem.text)
         for (status, task), same in texts.items():
-            name, text = names.get(task or "", ""), "; ".join(same)
+            name = names.get(task or "", "")
+            text = "; ".join(same)
             cause = _CAUSES[status].format(task=name)
             if status == "offline":
                 text = text.replace("offline", f"last seen at {site.last_seen}", 1)
@@ -39,5 +41,6 @@ def find_site_symptoms(sites: Iterable[Site]) -> Iterator[Symptom]:
                 cause = "a clone or a restored disk image was noticed" if "clone" in text else "there is a warning"
             text = text[:MAX_TEXT_LENGTH].encode()[:MAX_TEXT_BYTES].decode(errors="ignore")
             example = AlertExample(site.name, text, task, site=site.name)
-            rule, is_critical = PROBLEM_RULES[status], status in CRITICAL
+            rule = PROBLEM_RULES[status]
+            is_critical = status in CRITICAL
             yield Symptom(site.tenant, rule, cause, example, "critical" if is_critical else "warning", alias=name)

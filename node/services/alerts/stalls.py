@@ -50,7 +50,8 @@ class StallDetector:
     """Call `begin_scan`, and then a `check_` method for each live task and bulk group of this node."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core = host, host.core
+        self._host = host
+        self._core = host.core
         self._progress: dict[TaskKey | BulkGroup, ProgressMark] = {}
         self._previous: dict[TaskKey | BulkGroup, ProgressMark] = {}
         self._ended_runs = 0
@@ -63,11 +64,13 @@ class StallDetector:
         return read_boottime() - self._busy_at
 
     async def begin_scan(self) -> None:
-        self._previous, self._progress = self._progress, {}
+        self._previous = self._progress
+        self._progress = {}
         self._limit = self._host.settings.get(STALLED_AFTER)
         ended_runs = self._host.run_counters.runs.total()
         if ended_runs != self._ended_runs:
-            self._ended_runs, self._busy_at = ended_runs, read_boottime()
+            self._busy_at = read_boottime()
+            self._ended_runs = ended_runs
         self._mesh_busy_at = max(self._mesh_busy_at, self._busy_at)
         if self._previous and read_boottime() - self._mesh_busy_at > self._limit / 2:
             answers = await self._host.ask_live_nodes(ReadIdleTime())
@@ -92,7 +95,8 @@ class StallDetector:
             self._busy_at = now
         if not group.pending:
             return
-        ledger, first = self._core.replicator.ensure_ledger(group.slot), group.pending[0]
+        ledger = self._core.replicator.ensure_ledger(group.slot)
+        first = group.pending[0]
         entry = ledger.batches[group.batch]
         needs = group.needs or derive_requirements(
             decode_spec(ledger.get_spec(group.batch, first)), entry.roots, entry.origin
@@ -111,7 +115,8 @@ class StallDetector:
             return None  # each step has its own timeout
         if (waits := explain_waiting_task(self._core, task)) or run is None:
             return (waits or "its run cannot begin") if self._track_progress(task.id, (), 0) > self._limit else None
-        leased, begun = run.list_leased_shards(), [*run.shards.list_begun_shards(), run.step]
+        leased = run.list_leased_shards()
+        begun = [*run.shards.list_begun_shards(), run.step]
         error = next((shard.error for shard in begun if shard.error), None)
         if leased and _follows_stream(run) and all(map(_is_shard_caught_up, leased)):
             return None

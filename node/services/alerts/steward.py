@@ -47,7 +47,9 @@ class AlertSteward:
     tag = "alerts"
 
     def __init__(self, host: ServiceHost, store: AlertStore) -> None:
-        self._host, self._store, self._settings = host, store, host.settings
+        self._host = host
+        self._store = store
+        self._settings = host.settings
         self._sender = AlertSender(host.secrets, host.rules)
         self._rounds = 0
         self._answers: dict[NodeId, list[AlertGroup]] = {}
@@ -71,7 +73,8 @@ class AlertSteward:
     async def run_round(self) -> None:
         self._rounds = self._rounds + 1 if self.elect_node() == self._host.core.me else 0
         if self._rounds < WARMUP_ROUNDS:
-            self._answers, self._smaller_since = {}, {}
+            self._answers = {}
+            self._smaller_since = {}
             return
         await self._update_alerts()
         for name, receiver in self._settings.get_all_values(RECEIVERS).items():
@@ -103,7 +106,8 @@ class AlertSteward:
 
     async def _update_alerts(self) -> None:
         groups, complete = await self._gather_symptom_groups()
-        before, now = self._store.alerts.get_all_values(), datetime.now(UTC)
+        before = self._store.alerts.get_all_values()
+        now = datetime.now(UTC)
         groups = lifecycle.limit_causes(groups.values(), self._store.list_open_ids())
         # While tasks move to another node, no node reports them. So an alert shrinks as slowly as it resolves.
         smaller = [name for name, alert in before.items() if lifecycle.is_alert_shrinking(alert, groups.get(name))]
@@ -160,7 +164,8 @@ class AlertSteward:
             return
         ended = replace(begun, outcome="sent", failures=0, error=None)
         if error := await self._try_deliver_alert(receiver_name, receiver, alert, repeat=begun.uncertain):
-            unsure, failures = begun.uncertain or error.uncertain, begun.failures + 1
+            unsure = begun.uncertain or error.uncertain
+            failures = begun.failures + 1
             ended = replace(begun, outcome="failed", failures=failures, uncertain=unsure, error=str(error))
         with contextlib.suppress(Refused):
             await self._store.deliveries.put({key: ended})
@@ -208,7 +213,8 @@ class AlertSteward:
     @handles
     async def _send_test_alert(self, call: SendTestAlert) -> str | None:
         self._settings.refresh()
-        name, receivers = call.name, self._settings.get_all_values(RECEIVERS)
+        name = call.name
+        receivers = self._settings.get_all_values(RECEIVERS)
         if name not in receivers:
             raise build_not_found(f"there is no receiver {name!r}; there are: {', '.join(receivers) or 'none'}")
         error = await self._try_deliver_alert(name, receivers[name], _build_test_alert())
@@ -221,5 +227,6 @@ def _concern_to_symptom(concern: Concern) -> Symptom:
 
 
 def _build_test_alert() -> Alert:
-    now, text = datetime.now(UTC), "This is a test. Alerts of collect-node reach you."
+    now = datetime.now(UTC)
+    text = "This is a test. Alerts of collect-node reach you."
     return Alert(id="test", tenant=None, rule="test", cause=text, state="firing", since=now, updated_at=now)

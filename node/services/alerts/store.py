@@ -69,7 +69,8 @@ class AlertEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class AlertLog(SharedRecords[AlertEntry]):
-    name, label = "alerts", "alerts"
+    name = "alerts"
+    label = "alerts"
     file = "alerts"
     record_type = AlertEntry
     max_records = MAX_NUMBER
@@ -86,7 +87,10 @@ class AlertTable(Generic[T]):
     """The entries of one kind, by name. `days`: how long an entry is kept after its last change."""
 
     def __init__(self, host: ServiceHost, kind: str, shape: type[T], *, days: int) -> None:
-        self._host, self._kind, self._shape, self._days = host, kind, shape, days
+        self._host = host
+        self._kind = kind
+        self._shape = shape
+        self._days = days
         self._log = host.get_shared_records(AlertLog)
 
     def get(self, name: str) -> T | None:

@@ -131,7 +131,8 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
     runs = [run.fact for run in companion.past.recent.values() if run.fact.state != "cancelled"]
     if not runs or companion.desired.deleted:
         return
-    comparison, last = read_comparison(companion.effective.spec), runs[-1]
+    comparison = read_comparison(companion.effective.spec)
+    last = runs[-1]
     findings: dict[str, list[str]] = {NOT_COMPARED: [last.error]} if last.state == "failed" else {}
     for finding, (count, _, _) in last.totals.changed.items():
         stream, _, cause = finding.rpartition(": ")
@@ -162,7 +163,8 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
     The reasons are left out. They may quote records, and alerts are sent to other systems.
     """
     if not live_task.desired.deleted and (count := len(merge.collect_letter_ids(live_task.facts))):
-        name, task = live_task.group.name, str(live_task.id)
+        name = live_task.group.name
+        task = str(live_task.id)
         ref = name if name and live_task.tenant == "default" else task
         text = describe_dead_letters(count, ref, captures_changes=find_change_position(live_task) is not None)
         example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
@@ -204,7 +206,8 @@ def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[S
         if not any(fnmatchcase(text, pattern) for pattern in patterns for text in (symptom.example.name, symptom.alias))
     ]
     worst = sorted(unmuted or members, key=lambda symptom: (-symptom.weight, symptom.example.name))[:MAX_EXAMPLES]
-    examples, count = [symptom.example for symptom in worst], sum(symptom.tasks for symptom in members)
+    examples = [symptom.example for symptom in worst]
+    count = sum(symptom.tasks for symptom in members)
     return replace(group, count=count, muted=count - sum(symptom.tasks for symptom in unmuted), examples=examples)
 
 
@@ -221,6 +224,7 @@ def _sum_symptom_groups(groups: list[AlertGroup]) -> AlertGroup:
     examples = [
         example for index in range(MAX_EXAMPLES) for part in unmuted for example in part.examples[index : index + 1]
     ]
-    count, muted = sum(part.count for part in groups), sum(part.muted for part in groups)
+    count = sum(part.count for part in groups)
+    muted = sum(part.muted for part in groups)
     leading = min(groups, key=lambda part: part.severity != "critical")
     return replace(leading, count=count, muted=muted, examples=examples[:MAX_EXAMPLES])

@@ -57,8 +57,10 @@ class AuditChain:
     """`keep`: seconds. The newest file is never removed. Use it in one thread at a time."""
 
     def __init__(self, folder: Path, keep: float) -> None:
-        self._folder, self._retention = folder, keep
-        self.number, self.hash = 0, ""
+        self._folder = folder
+        self._retention = keep
+        self.number = 0
+        self.hash = ""
         """The number and hash of the last entry."""
         self._first = 1
         if files := self._list_files():
@@ -73,15 +75,20 @@ class AuditChain:
         """Append the entries durably. If it raises OSError, nothing was written."""
         path, outdated = self._choose_files()
         first = int(self._list_files()[len(outdated)].stem) if outdated else self._first
-        number, last, lines = self.number, self.hash, []
+        number = self.number
+        last = self.hash
+        lines = []
         for entry in entries:
             content = f',"first":{first},'.encode() + msgspec.json.encode(entry)[1:]
             digest = f',"digest":"{_digest_bytes(content)}"' if entry.tenant else ""
             line = f'{{"previous":"{last}"{digest}'.encode() + content
             lines.append(line + b"\n")
-            number, last = number + 1, _hash_line(line)
+            number = number + 1
+            last = _hash_line(line)
         _append_durably(path, b"".join(lines))
-        self.number, self.hash, self._first = number, last, first
+        self.number = number
+        self.hash = last
+        self._first = first
         with contextlib.suppress(OSError):  # the next new file tries again
             for old in outdated:
                 old.unlink()
@@ -92,7 +99,8 @@ class AuditChain:
         for path in self._list_files():
             lines = _read_lines(path) if path.exists() else []  # `append` removes old files
             kept = [_make_stub(line) if _is_entry_expired(line, tenant, before) else line for line in lines]
-            old, new = sum(map(_is_stub, lines)), sum(map(_is_stub, kept))
+            old = sum(map(_is_stub, lines))
+            new = sum(map(_is_stub, kept))
             count += new - old
             if new > old and not plan:
                 changes = {"/tenant": (None, tenant), "/before": (None, before), "/stubs": (old, new)}
@@ -110,7 +118,8 @@ class AuditChain:
 
     def verify(self, heads: Mapping[int, str]) -> int:
         """Return how many entries there are. Raises LogTampered. `heads`: number -> hash, as members remember them."""
-        files, count = self._list_files(), 0
+        files = self._list_files()
+        count = 0
         number = int(files[0].stem) - 1 if files else 0
         self._check_oldest_entries(files, heads)
         last = heads.get(number) if number else ""
@@ -118,7 +127,8 @@ class AuditChain:
             if int(path.stem) != number + 1:
                 raise LogTampered(f"entries {number + 1} to {int(path.stem) - 1} are missing")
             for line in _read_lines(path):
-                count, number = count + 1, number + 1
+                count = count + 1
+                number = number + 1
                 if last not in (None, _parse_chain_link(line, number).previous):
                     raise LogTampered(f"entry {number - 1} was changed, or others beside it removed")
                 last = _hash_line(line)
@@ -153,7 +163,8 @@ class AuditChain:
         if files and _is_modified_today(files[-1]) and files[-1].stat().st_size < MAX_FILE_BYTES:
             return files[-1], []
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        path, size = self._folder / f"{self.number + 1:012d}.jsonl", 0
+        path = self._folder / f"{self.number + 1:012d}.jsonl"
+        size = 0
         for index in reversed(range(len(files) - 1)):
             state = files[index].stat()
             size += state.st_size
@@ -225,7 +236,8 @@ def _is_stub(line: bytes) -> bool:
 
 def _check_stubs(files: Sequence[Path]) -> None:
     """Raise LogTampered if a file has more stubs than the log has recorded."""
-    stubs, recorded = Counter[str](), Counter[str]()
+    stubs = Counter[str]()
+    recorded = Counter[str]()
     for path in files:
         for line in _read_lines(path):
             stubs[path.name] += _is_stub(line)

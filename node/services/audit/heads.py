@@ -43,7 +43,8 @@ class AuditHead(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class AuditHeads(SharedRecords[AuditHead]):
-    name, label = "audit", "heads of audit logs"
+    name = "audit"
+    label = "heads of audit logs"
     file = "audit.heads"
     record_type = AuditHead
     max_records = MAX_NUMBER

@@ -30,7 +30,8 @@ from node.spec.problems import MASK, escape_pointer
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-BURST, INTERVAL = 20, 60.0
+BURST = 20
+INTERVAL = 60.0
 """Of the requests of one token that change nothing, this many are recorded at once, and then one in this many seconds.
 That is at most 2 MB a day. Requests without a valid token share one such allowance.
 """
@@ -103,7 +104,8 @@ class AuditJournal:
             return
         if request.path.startswith(SITE_PATH):  # sites report all the time; their enrollment has an entry of its own
             return
-        caller, route = request.get(CALLER), get_route(request)
+        caller = request.get(CALLER)
+        route = get_route(request)
         entry = AuditEntry(
             at=format_timestamp(read_wall_ms()),
             who=caller.name if caller else None,

@@ -34,7 +34,8 @@ FLUSH_DELAY = 0.2
 """Seconds to collect entries before writing them."""
 SHARE_INTERVAL = 60.0
 """Seconds between announcements of this node's head to the other members."""
-READ_TIMEOUT, VERIFY_TIMEOUT = 10.0, 60.0
+READ_TIMEOUT = 10.0
+VERIFY_TIMEOUT = 60.0
 """Seconds that a node has to answer."""
 
 log = get_logger(__name__)
@@ -58,7 +59,8 @@ class AuditService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._journal = AuditJournal(AuditChain(host.data / "audit", host.config.state.audit_retention))
-        self._heads, self.parts = host.get_shared_records(AuditHeads), (self._journal,)
+        self._heads = host.get_shared_records(AuditHeads)
+        self.parts = (self._journal,)
         self._process = secrets.token_hex(4)
         self._shared: AuditHead | None = None
         self._shared_at = -math.inf
@@ -95,7 +97,8 @@ class AuditService(Service):
         call = ReadAuditEntries(
             who=who, operation=operation, on=on, refused=refused, since=start, until=until, tenant=tenant, limit=limit
         )
-        entries, missing = [], {}
+        entries = []
+        missing = {}
         for node, outcome in self._add_dead_nodes(await self.host.collect_outcomes(call, within=READ_TIMEOUT)):
             if isinstance(outcome, Exception):
                 missing[node] = str(outcome)
@@ -155,11 +158,14 @@ class AuditService(Service):
 
         An unchanged head is sent again each day, because members forget it after a week.
         """
-        chain, node, day = self._journal.chain, f"{self.host.core.me}/{self._process}", int(time.time() // DAY)
+        chain = self._journal.chain
+        node = f"{self.host.core.me}/{self._process}"
+        day = int(time.time() // DAY)
         head = AuditHead(node=node, day=day, number=chain.number, hash=chain.hash)
         if not chain.number or head == self._shared:
             return
-        self._shared, self._shared_at = head, read_boottime()
+        self._shared_at = read_boottime()
+        self._shared = head
         try:
             await self.host.share_records(self._heads, head)
         except Refused as refused:

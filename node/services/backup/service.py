@@ -26,7 +26,8 @@ log = get_logger(__name__)
 SHIP_INTERVAL = 2.0
 """Seconds between two objects of a busy node. It leaves time to take over from a dead node within `MAX_LAG`."""
 MAX_LAG = 10.0
-DRILL_INTERVAL, DRILL_RETRY_DELAY = 7 * 86_400.0, 600.0
+DRILL_INTERVAL = 7 * 86_400.0
+DRILL_RETRY_DELAY = 600.0
 """Seconds until the next drill: `DRILL_INTERVAL` after a pass, `DRILL_RETRY_DELAY` after a failure or at startup."""
 DRILL_TIMEOUT = 15.0
 FINAL_WRITE_TIMEOUT = 3.0
@@ -94,7 +95,8 @@ class BackupService(Service):
 
     def list_warnings(self) -> Iterator[str]:
         """List warnings without changing numbers, because a warning is identified by its text."""
-        name, more = self.host.config.node.name, "`collect backup status` says why"
+        name = self.host.config.node.name
+        more = "`collect backup status` says why"
         if self.shipper is not None and self.shipper.lag > MAX_LAG:
             yield f"the backup of node {name} is more than {MAX_LAG:g} s behind; {more}"
         if self.drill is not None and self.drill.problems:
@@ -103,7 +105,8 @@ class BackupService(Service):
             yield f"the backup lacks the tasks of node {node}; add [backup] to its node.toml"
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        shipper, drill = self.shipper, self.drill
+        shipper = self.shipper
+        drill = self.drill
         if shipper is None:
             return ()
         failed = int(drill is not None and bool(drill.problems))
@@ -119,7 +122,8 @@ class BackupService(Service):
         if self.shipper is None:
             status.error = "it has no backup; add [backup] to its node.toml"
         else:
-            status.url, status.last = self.host.config.backup.url, self.shipper.last
+            status.url = self.host.config.backup.url
+            status.last = self.shipper.last
             status.lag_s = round(self.shipper.lag, 1)
         return status
 

@@ -40,7 +40,8 @@ class BackupSeries:
     """
 
     def __init__(self, mesh: str, node: str, now_ms: int) -> None:
-        self.name, self.day = objects.make_series_name(mesh, node, now_ms), objects.format_day(now_ms)
+        self.name = objects.make_series_name(mesh, node, now_ms)
+        self.day = objects.format_day(now_ms)
         self.keys = objects.generate_keys()
         self.length = 0
         self.copied: set[int] = set()
@@ -52,7 +53,9 @@ class BackupShipper:
     """`last`: the newest object in the store. `written`: bytes since the start. `peers`: see `BackupObject`."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core, self._config = host, host.core, host.config.backup
+        self._host = host
+        self._core = host.core
+        self._config = host.config.backup
         self.last: str | None = None
         self.written = 0
         self.peers: dict[str, str | None] = {}
@@ -67,7 +70,8 @@ class BackupShipper:
 
     def _begin_series(self, safe: set[int]) -> None:
         """Start a series. `safe`: the slots that the last series holds in full."""
-        self._series, self._safe = BackupSeries(self._host.mesh_id, self._host.config.node.name, read_wall_ms()), safe
+        self._series = BackupSeries(self._host.mesh_id, self._host.config.node.name, read_wall_ms())
+        self._safe = safe
 
     @cached_property
     def _store(self) -> BackupStore:
@@ -92,7 +96,10 @@ class BackupShipper:
 
     def _record_facts(self, slot: int, content: list[StoredFact] | bytes) -> None:
         if self._bytes > MAX_QUEUED_BYTES:
-            self._waiting, self._bytes, self._series.copied, self._safe = [], 0, set(), set()
+            self._waiting = []
+            self._bytes = 0
+            self._series.copied = set()
+            self._safe = set()
         if self._should_back_up_slot(slot):
             self._queue_entry(BackupEntry(read_wall_ms(), slot, content))
 
@@ -118,7 +125,8 @@ class BackupShipper:
         if self._series.day != objects.format_day(read_wall_ms()):
             await self._ship_next_object()
             self._begin_series(safe=self._series.copied)
-        new, left = not self._series.length, None
+        new = not self._series.length
+        left = None
         while left is None or left:
             began = read_boottime()
             left = await self._copy_new_slots()
@@ -132,7 +140,8 @@ class BackupShipper:
 
     async def _copy_new_slots(self) -> set[int]:
         """Copy slots that are new to this node or to the series. Returns the slots that are left."""
-        core, series = self._core, self._series
+        core = self._core
+        series = self._series
         ledgers = core.replicator.ledgers
         stewarded = {slot for slot, ledger in ledgers.items() if ledger.heads and core.find_steward(slot) == core.me}
         series.copied &= stewarded
@@ -147,7 +156,8 @@ class BackupShipper:
 
     async def _ship_next_object(self) -> None:
         """Build the next object from the waiting entries, and upload it. The one before must be in the store."""
-        series, shared = self._series, self._encode_changed_records()
+        series = self._series
+        shared = self._encode_changed_records()
         if not (self._waiting or shared) and series.length and read_boottime() < self._sent_at + HEARTBEAT_INTERVAL:
             return
         series.length += 1
@@ -162,11 +172,13 @@ class BackupShipper:
             peers=self.peers,
             shared=shared,
         )
-        self._waiting, self._bytes = [], 0
+        self._waiting = []
+        self._bytes = 0
         await self._upload_pending_object()
 
     def _encode_changed_records(self) -> dict[str, bytes]:
-        now, changed = time.time(), {}
+        now = time.time()
+        changed = {}
         for kind in self._host.membership.shared_records:
             if kind.backed_up and (digest := kind.compute_digest(now)) != self._series.digests.get(kind.name):
                 self._series.digests[kind.name] = digest
@@ -176,7 +188,9 @@ class BackupShipper:
     async def _upload_pending_object(self) -> None:
         if (content := self._unsent) is not None:
             self.written += await asyncio.to_thread(self._store_object, content)
-            self._unsent, self.last, self._sent_at = None, content.name, read_boottime()
+            self._unsent = None
+            self.last = content.name
+            self._sent_at = read_boottime()
 
     def _store_object(self, content: BackupObject) -> int:
         data = objects.encrypt_object(content, [*self._config.recipients, self._series.keys.recipient])
@@ -185,7 +199,8 @@ class BackupShipper:
 
     def _expire_old_days(self) -> None:
         """Delete old days. The latest days are always kept, so a clock that jumps ahead cannot wipe the backup."""
-        mesh, days = self._host.mesh_id, int(self._config.keep // 86_400) + 1
+        mesh = self._host.mesh_id
+        days = int(self._config.keep // 86_400) + 1
         for day in list_backup_days(self._store, mesh)[:-days]:
             self._store.expire_folder(f"{mesh}/{day}")
 

@@ -35,13 +35,15 @@ class CacheKey:
 
     def __init__(self, secret: bytes, tenant: str, kind: str, key: str) -> None:
         digest = hashlib.blake2b(msgspec.json.encode([tenant, kind, key]), key=secret, person=VERSION).digest()
-        self.key, self.name = key, f"{tenant}:{kind}:{digest[:16].hex()}"
+        self.key = key
+        self.name = f"{tenant}:{kind}:{digest[:16].hex()}"
         self._aes_key = digest[32:]
 
     def encrypt(self, value: bytes, until: float) -> bytes:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        time, nonce = _TIME.pack(until), os.urandom(_BODY - _TIME.size)
+        time = _TIME.pack(until)
+        nonce = os.urandom(_BODY - _TIME.size)
         return time + nonce + AESGCM(self._aes_key).encrypt(nonce, value, time)
 
     def decrypt(self, sealed: bytes, now: float) -> bytes | None:
@@ -49,7 +51,8 @@ class CacheKey:
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        time, nonce = sealed[: _TIME.size], sealed[_TIME.size : _BODY]
+        time = sealed[: _TIME.size]
+        nonce = sealed[_TIME.size : _BODY]
         try:
             value = AESGCM(self._aes_key).decrypt(nonce, sealed[_BODY:], time)
         except (InvalidTag, ValueError):

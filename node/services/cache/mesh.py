@@ -41,7 +41,9 @@ class DiskCache:
     """
 
     def __init__(self, path: Path, size: int, *, durable: bool) -> None:
-        self._path, self._size, self._durable = path, size, durable
+        self._path = path
+        self._size = size
+        self._durable = durable
         self._lock = threading.RLock()
         self._db: sqlite3.Connection | None = None
 
@@ -113,7 +115,8 @@ class AccessDurableDisk(AccessDisk, name="cache.durable"):
 
 class MeshLevel:
     def __init__(self, host: ServiceHost, *, durable: bool) -> None:
-        self._host, self._durable = host, durable
+        self._host = host
+        self._durable = durable
         self._call_type = AccessDurableDisk if durable else AccessDisk
         name = "durable" if durable else "ordinary"
         self.disk = DiskCache(host.data / "cache" / f"{name}-1.db", MAX_DISK_BYTES, durable=durable)

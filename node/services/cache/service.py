@@ -22,7 +22,8 @@ MEMORY_BYTES = 16 << 20
 class CacheService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._mesh, self._durable = MeshLevel(host, durable=False), MeshLevel(host, durable=True)
+        self._mesh = MeshLevel(host, durable=False)
+        self._durable = MeshLevel(host, durable=True)
         self._levels: dict[str, CacheLevel] = {"memory": MemoryLevel(MEMORY_BYTES)}
         self._redis: RedisLevel | None = None
         if store := host.config.stores.get("redis"):
@@ -52,7 +53,8 @@ class CacheService(Service):
             hits = {}
             for name, sealed in (await level.get(list(missing))).items():
                 if (value := missing[name].decrypt(sealed, time.time())) is not None:
-                    values[missing.pop(name).key], hits[name] = value, sealed
+                    values[missing.pop(name).key] = value
+                    hits[name] = sealed
             self._lookups[call.tenant, call.kind, label] += len(hits)
             if hits:
                 await asyncio.gather(*(other.put(hits) for other in earlier))

@@ -42,7 +42,8 @@ class HealthReport:
     """Remembers when each concern began."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core = host, host.core
+        self._host = host
+        self._core = host.core
         self._seen: dict[str, tuple[int, int]] = {}
 
     def assess_health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
@@ -76,7 +77,8 @@ class HealthReport:
 
     def _gather_warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         """Yield the warnings of the services of all nodes. Equal warnings are listed once."""
-        own, members = self.list_own_warnings(), self._core.ownership.members
+        own = self.list_own_warnings()
+        members = self._core.ownership.members
         yield from (Concern(id=warning, what=warning) for warning in own)
         seen = set(map(normalize_error, own))
         for node, answer in answers.items():
@@ -157,7 +159,8 @@ def format_concern(concern: Concern) -> str:
 
 def list_absent_nodes(core: Core) -> list[NodeId]:
     """List members that have left, or that gossip has forgotten, and that still count for majorities."""
-    maps, members = core.leases.electorates, core.ownership.members
+    maps = core.leases.electorates
+    members = core.ownership.members
     counted = maps.members - maps.forgotten - {core.me}
     return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
 
@@ -189,7 +192,9 @@ CHECKS_BEFORE_WARNING = 2
 
 def list_shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list[Concern]:
     """Build the concerns about missing copies from the reports of all nodes that answered."""
-    slots, dead, copying = 0, Counter[NodeId](), Counter[NodeId]()
+    slots = 0
+    dead = Counter[NodeId]()
+    copying = Counter[NodeId]()
     for report in reports:
         slots += report.slots
         dead.update(report.dead)
@@ -226,7 +231,8 @@ class CopyWatch:
 
 def _describe_lost_copies(core: Core, node: NodeId, count: int) -> str:
     """Say how long the mesh waits for the dead node before it makes other copies."""
-    name, left = _get_node_name(core, node), 0.0
+    name = _get_node_name(core, node)
+    left = 0.0
     member = core.ownership.members.get(node)
     if member is not None and member.state is MemberState.DEAD:
         left = max(0.0, member.since + core.config.ownership.replace_after - core.now)

@@ -34,7 +34,8 @@ def collect_node_metrics(host: ServiceHost, health: HealthState) -> Iterator[Met
 
 def _read_gauges(host: ServiceHost) -> dict[str, tuple[str, float]]:
     """Map the name of each gauge to its description and its value."""
-    core, ready = host.core, host.health.check_readiness()[0]
+    core = host.core
+    ready = host.health.check_readiness()[0]
     gauges: dict[str, tuple[str, float]] = {
         "collect_ready": ("1 if the node takes work, 0 if not.", ready),
         "collect_jobs_running": ("Jobs that run on the node.", core.executor.running_count),

@@ -85,7 +85,8 @@ class DrainControl:
         """Measure how far the drain has come; None if this node is not draining."""
         if not self._core.copies.draining:
             return None
-        core, unsafe = self._core, self._core.copies.list_unsafe_slots()
+        core = self._core
+        unsafe = self._core.copies.list_unsafe_slots()
         left = core.me not in {candidate.id for candidate in core.ownership.placement.candidates}
         total = sum(bool(ledger.heads) for ledger in core.replicator.ledgers.values())
         progress = DrainProgress(
@@ -103,7 +104,8 @@ class DrainControl:
     def _list_awaited_nodes(self, unsafe: list[int]) -> list[str]:
         """List the dead nodes that should have the missing copies."""
         core = self._core
-        members, live = core.ownership.members, core.ownership.get_live_nodes()
+        members = core.ownership.members
+        live = core.ownership.get_live_nodes()
         owners = {node for slot in unsafe for node in core.ownership.placement.get_replicas(slot)}
         return sorted(members[node].meta.name for node in owners if node not in live)
 
@@ -145,7 +147,8 @@ class NodeControl:
     tag = "mesh"
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core = host, host.core
+        self._host = host
+        self._core = host.core
         self._drain = DrainControl(host.data, host.core)
         self._copies = CopyWatch(host.core)
         self.overview = ClusterOverview(host, self._drain.measure_progress)

@@ -52,7 +52,9 @@ class ClusterOverview:
     """`drain()`: the progress of this node's drain; None if it is not draining."""
 
     def __init__(self, host: ServiceHost, drain: Callable[[], DrainProgress | None]) -> None:
-        self._host, self._drain, self.core = host, drain, host.core
+        self._host = host
+        self._drain = drain
+        self.core = host.core
         self._samples: deque[tuple[float, int, int]] = deque()
         self._process = psutil.Process()
         self._rate_history: deque[float] = deque(maxlen=HISTORY_LENGTH)
@@ -97,7 +99,9 @@ class ClusterOverview:
 
     def _measure_rates(self) -> tuple[float, float]:
         counters = self._host.run_counters
-        now, runs, written = time.monotonic(), counters.runs.total(), counters.records["written"].total()
+        now = time.monotonic()
+        runs = counters.runs.total()
+        written = counters.records["written"].total()
         self._samples.append((now, runs, written))
         while now - self._samples[0][0] > RATE_WINDOW and len(self._samples) > 2:
             self._samples.popleft()
@@ -170,7 +174,8 @@ class ClusterOverview:
     def _build_node(self, node: NodeId, answer: NodeStatus | None, slot_counts: Mapping[NodeId | None, int]) -> Node:
         member = self.core.ownership.members[node]
         facts = self._host.node_facts.get(node)
-        roles, drain = member.meta.roles or NODE_ROLES, answer.drain if answer else None
+        roles = member.meta.roles or NODE_ROLES
+        drain = answer.drain if answer else None
         return Node(
             id=node,
             name=member.meta.name,

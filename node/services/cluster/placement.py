@@ -31,7 +31,8 @@ class PlacementReport:
     tag = "mesh"
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core = host, host.core
+        self._host = host
+        self._core = host.core
 
     @get("/v1/placement", role="viewer", scope="tenant")
     async def read_placement(self, caller: Caller) -> list[NodePlacement]:
@@ -41,12 +42,14 @@ class PlacementReport:
 
     @handles
     async def _report_placement(self, call: ReadWorkShares) -> NodePlacement:
-        result, with_dead = NodePlacement(node=self._core.me), self._include_dead_nodes()
+        result = NodePlacement(node=self._core.me)
+        with_dead = self._include_dead_nodes()
         queued = defaultdict[int, int](int)
         for (slot, _), groups in self._core.scheduler.bulk.items():
             queued[slot] += sum(len(group) for group in groups if call.tenant in (None, group.tenant))
         for count, slot in enumerate(self._list_own_slots(), 1):
-            names, heir = self._list_task_names(slot, call.tenant), self._find_heir(slot)
+            names = self._list_task_names(slot, call.tenant)
+            heir = self._find_heir(slot)
             shares = [result.work, result.moves_to.setdefault(heir, WorkShare()) if heir else result.stranded]
             if (origin := self._find_dead_origin(slot, with_dead)) is not None:
                 shares.append(result.taken_from.setdefault(origin, WorkShare()))
@@ -77,7 +80,8 @@ class PlacementReport:
 
     def _find_heir(self, slot: int) -> NodeId | None:
         """Find the node that would steward the slot without this one. Another region helps only a dead region."""
-        ownership, me = self._core.ownership, self._core.me
+        ownership = self._core.ownership
+        me = self._core.me
         heirs = [node for node in ownership.placement.get_replicas(slot) if node != me]
         heir = next(filter(ownership.is_node_ready, heirs), None)
         if heir is not None:

@@ -49,11 +49,13 @@ class ReadTenantStatus(Call[TenantStatus], name="tenant-status"):
 
 class TenantView:
     def __init__(self, host: ServiceHost, mesh: ClusterOverview) -> None:
-        self._host, self._mesh = host, mesh
+        self._host = host
+        self._mesh = mesh
         self._samples = deque([self._take_sample()], maxlen=HISTORY_LENGTH + 1)
 
     def _take_sample(self) -> CounterSample:
-        counters, runs = self._host.run_counters, Counter[str]()
+        counters = self._host.run_counters
+        runs = Counter[str]()
         for (tenant, _), number in counters.runs.items():
             runs[tenant] += number
         return CounterSample(read_boottime(), runs, counters.records["written"].copy())
@@ -64,7 +66,8 @@ class TenantView:
 
     @handles
     async def _report_status(self, call: ReadTenantStatus) -> TenantStatus:
-        counts, samples = await self._host.counts.read_user_counts(), list(self._samples)
+        counts = await self._host.counts.read_user_counts()
+        samples = list(self._samples)
         return TenantStatus(
             tasks={state: number for (owner, state), number in counts.items() if owner == call.tenant},
             load=_compute_rates(call.tenant, samples[-2:][0], self._take_sample()),

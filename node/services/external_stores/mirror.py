@@ -69,7 +69,9 @@ class Mirror:
     """Methods raise CollectError or TimeoutError if the store fails."""
 
     def __init__(self, host: ServiceHost, name: str) -> None:
-        self._host, self._core, self._name = host, host.core, name
+        self._host = host
+        self._core = host.core
+        self._name = name
         self._changed: dict[tuple[int, str], BitMap] = {}
         self._claims: dict[int, Token] = {}
         """The slots that this node stewards, each with the claim under which it was last swept."""
@@ -100,7 +102,8 @@ class Mirror:
     async def _sync_step(self, store: MirrorStore) -> bool:
         """Write some changes, and sweep some slots. Returns whether there was more to do."""
         async with self._busy:
-            tasks, more = self._take_changed_batches(), bool(self._changed)
+            tasks = self._take_changed_batches()
+            more = bool(self._changed)
             await self._write_tasks(store, tasks, changed=True)
             slots = [self._unswept.pop() for _ in range(min(SLOTS_PER_SWEEP, len(self._unswept)))]
             await self._write_tasks(store, self._select_all_tasks(slots), changed=False)
@@ -153,7 +156,8 @@ class Mirror:
 
     def _take_changed_batches(self) -> TaskSelection:
         """Take the batches that have waited longest, with about `ROWS_PER_CHUNK` tasks."""
-        taken, count = TaskSelection(), 0
+        taken = TaskSelection()
+        count = 0
         while self._changed and count < ROWS_PER_CHUNK:
             key = next(iter(self._changed))
             taken[key] = indexes = self._changed.pop(key)
@@ -174,7 +178,8 @@ class Mirror:
         return slot in self._unswept or index in self._changed.get((slot, batch), ())
 
     def _select_all_tasks(self, slots: Iterable[int]) -> TaskSelection:
-        archive, replicator = self._host.driver.compactor.batches.archive, self._core.replicator
+        archive = self._host.driver.compactor.batches.archive
+        replicator = self._core.replicator
         return {
             (slot, batch): None
             for slot in slots

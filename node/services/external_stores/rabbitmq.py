@@ -31,7 +31,9 @@ from node.spec.toml import parse_toml
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 from plugins.rabbitmq.sink import MAX_UNCONFIRMED, PERSISTENT
 
-TASKS, REFUSED, EVENTS = "collect.tasks", "collect.refused", "collect.events"
+TASKS = "collect.tasks"
+REFUSED = "collect.refused"
+EVENTS = "collect.events"
 PREFETCH = 32
 """Messages that this node works on at once. Their tasks share the writes to the disks."""
 MAX_PROBLEM_BYTES = 32_000
@@ -48,7 +50,8 @@ class _BrokerOptions(RabbitOptions):
 
 class Broker:
     def __init__(self, host: ServiceHost, config: StoreConfig) -> None:
-        self._host, self._config = host, config
+        self._host = host
+        self._config = config
         self._published = 0
         """The number of the last event that the server has confirmed."""
 
@@ -60,7 +63,8 @@ class Broker:
     async def serve(self, connected: Callable[[], None]) -> None:
         """Work until the connection fails. Raises CollectError."""
         options = _BrokerOptions(url=self._config.url, password=self._config.read_password())
-        rabbit, arrived = RabbitConnection(options), asyncio.Queue[DeliveredMessage]()
+        rabbit = RabbitConnection(options)
+        arrived = asyncio.Queue[DeliveredMessage]()
         try:
             with translate_amqp_errors(options):
                 async with asyncio.timeout(RESPONSE_TIMEOUT):
@@ -104,7 +108,8 @@ class Broker:
             self._published = events[-1][0]
 
     async def _publish_event(self, channel: AbstractChannel, event: StreamEvent) -> None:
-        (number, kind, data), core = event, self._host.core
+        (number, kind, data) = event
+        core = self._host.core
         name = f"{core.me}-{core.boot}-{number}"
         await channel.basic_publish(
             msgspec.json.encode({"id": name, "kind": kind, "data": data}),
@@ -159,7 +164,8 @@ def _derive_idempotency_key(message: DeliveredMessage) -> str:
 
 async def _publish_refusal(channel: AbstractChannel, message: DeliveredMessage, problem: Problem) -> None:
     """Republish the message with the problem attached. A plain AMQP reject could not carry the reason."""
-    text, given = msgspec.json.encode(problem), message.header.properties
+    text = msgspec.json.encode(problem)
+    given = message.header.properties
     if len(text) > MAX_PROBLEM_BYTES:
         text = msgspec.json.encode(msgspec.structs.replace(problem, detail=problem.detail[:1000], errors=[]))
     properties = Basic.Properties(

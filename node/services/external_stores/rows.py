@@ -7,7 +7,9 @@ from typing import Any, NamedTuple, Protocol
 from collect_node.schema.tasks import TERMINAL, Run
 from node.core.task_view import TaskReader
 
-TASKS, RUNS, LETTERS = "collect_tasks", "collect_runs", "collect_dead_letters"
+TASKS = "collect_tasks"
+RUNS = "collect_runs"
+LETTERS = "collect_dead_letters"
 _COMMON_COLUMNS = {"id": "name", "task": "name", "version": "integer", "tenant": "name"}
 COLUMNS = {
     TASKS: {

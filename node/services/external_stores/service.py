@@ -53,14 +53,16 @@ class MirrorService(Service):
     async def collect_metrics(self) -> Iterable[Metric]:
         samples = []
         for name, store in self._stores.items():
-            up, labels = int(name not in self._failures), {"store": name}
+            up = int(name not in self._failures)
+            labels = {"store": name}
             samples.append(Metric("collect_store_up", "gauge", "0 while this node cannot use the store.", up, labels))
             about = "Tasks or events waiting for the store."
             samples.append(Metric("collect_store_backlog", "gauge", about, store.waiting, labels))
         return samples
 
     async def _serve_store_forever(self, name: str) -> None:
-        handler, on_success = self._stores[name], partial(self._mark_store_recovered, name)
+        handler = self._stores[name]
+        on_success = partial(self._mark_store_recovered, name)
         while True:
             try:
                 if isinstance(handler, Mirror):
@@ -101,7 +103,8 @@ class MirrorService(Service):
 
     @handles
     async def _verify_mirror(self, call: VerifyMirror) -> MirrorFindings:
-        name, mirror = call.store, self._stores.get(call.store)
+        name = call.store
+        mirror = self._stores.get(call.store)
         if not isinstance(mirror, Mirror):
             detail = f"it has no [stores.{name}], so its tasks are missing there; add the section"
             raise build_refusal(409, "no-store", detail)

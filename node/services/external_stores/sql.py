@@ -36,7 +36,8 @@ class SqlStore:
         return [dict(zip(columns, row, strict=True)) for row in await self._db.fetch_rows(query, *tasks)]
 
     async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
-        db, wanted = self._db, {row.values["id"]: row.values for row in rows}
+        db = self._db
+        wanted = {row.values["id"]: row.values for row in rows}
         async with db.transaction():
             query = f"SELECT id, version FROM {table} WHERE id IN ({_format_placeholders(rows)}) ORDER BY id"
             for name, version in await db.fetch_rows(query + db.for_update, *wanted):

@@ -34,7 +34,8 @@ PAGE = """<!doctype html>
 
 
 def render_reference(document: dict[str, Any]) -> str:
-    types, entries = document["components"]["schemas"], defaultdict[str, list[str]](list)
+    types = document["components"]["schemas"]
+    entries = defaultdict[str, list[str]](list)
     for path, operations in sorted(document["paths"].items()):
         for method, operation in operations.items():
             entries[operation["tags"][0]].append(_render_operation(method, path, operation, types))

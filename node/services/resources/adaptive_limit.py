@@ -21,17 +21,23 @@ QUEUE_FACTOR = 1.1
 """A latency of this many times the base indicates a queue."""
 REMEASURE_FACTOR = 1.35
 """If the latency differs from the base by this factor, the base is measured again."""
-USUAL_JITTER, MAX_SLACK = 0.04, 0.3
+USUAL_JITTER = 0.04
+MAX_SLACK = 0.3
 """With more jitter both factors grow, at most by this share."""
 DRAIN_SHARE = 0.85
 """The share of the target's capacity used in a drain. Lower finds the base sooner, but leaves the target idle."""
-MIN_STEP, MAX_STEP = 0.08, 0.5
+MIN_STEP = 0.08
+MAX_STEP = 0.5
 """The share by which the limit changes. It doubles while the limit moves in one direction."""
 MAX_HOLD_ROUNDS = 16
 """Maximum rounds to hold a limit. Fewer if the limit is low (rounds take longer) or latencies are imprecise."""
-MIN_SAMPLES, MAX_SAMPLES, PRECISION, MIN_SECONDS = 6, 150, 0.06, 0.2
+MIN_SAMPLES = 6
+MAX_SAMPLES = 150
+PRECISION = 0.06
+MIN_SECONDS = 0.2
 """A round continues while its mean latency is less precise than this."""
-OVERLOAD_COUNT, ERROR_SHARE = 3, 0.15
+OVERLOAD_COUNT = 3
+ERROR_SHARE = 0.15
 """Fewer errors in a round, or fewer late answers in a row, happen without overload too."""
 
 
@@ -39,7 +45,9 @@ class Latencies:
     """The latencies of the successful answers in one round, in seconds."""
 
     def __init__(self) -> None:
-        self.count, self.mean, self._squares = 0, 0.0, 0.0
+        self.count = 0
+        self.mean = 0.0
+        self._squares = 0.0
 
     def add(self, seconds: float) -> None:
         self.count += 1
@@ -77,12 +85,15 @@ class AdaptiveLimit:
     """`round`: the number of the current round. A request belongs to the round in which it began."""
 
     def __init__(self) -> None:
-        self.round, self.value = 0, 1
+        self.round = 0
+        self.value = 1
         self._phase: Literal["restart", "drain", "climb", "hold"] = "restart"
-        self._base, self._current = Latencies(), Latencies()
+        self._base = Latencies()
+        self._current = Latencies()
         self._step = MAX_STEP
         self._errors = self._late = self._rounds_to_wait = 0
-        self._before_late, self._late_since = 1, 0.0
+        self._before_late = 1
+        self._late_since = 0.0
         self._stalled = False
         """The round has started over. That happens only once, because an overloaded target may answer in bursts too."""
         self._hold_latency = self._jitter = 0.0
@@ -117,12 +128,14 @@ class AdaptiveLimit:
             self._late = 0
             return
         if not self._late:
-            self._before_late, self._late_since = self.value, now
+            self._before_late = self.value
+            self._late_since = now
         self._late += 1
         if self._late >= OVERLOAD_COUNT and (self._stalled or now - self._late_since > self._base.mean / 2):
             served = int(self._before_late * self._base.mean / seconds)
             if self._phase != "restart" or max(1, served) < self.value:
-                self._phase, self._step = "restart", MAX_STEP
+                self._phase = "restart"
+                self._step = MAX_STEP
                 self._begin_round(served)
 
     def _lower_limit(self) -> None:
@@ -132,20 +145,28 @@ class AdaptiveLimit:
 
     def _end_round(self, ceiling: int) -> None:
         if self._phase in ("restart", "drain"):
-            self._phase, self._base, self._late, self._rounds_to_wait = "climb", self._current, 0, 0
+            self._phase = "climb"
+            self._base = self._current
+            self._late = 0
+            self._rounds_to_wait = 0
         self._stalled = False
         self._measure_jitter()
-        self._step, self._rounds_to_wait = max(MIN_STEP, self._step), max(0, self._rounds_to_wait - 1)
-        limit, slack = self.value, self._slack
+        self._step = max(MIN_STEP, self._step)
+        self._rounds_to_wait = max(0, self._rounds_to_wait - 1)
+        limit = self.value
+        slack = self._slack
         served = limit * min(1.0, slack * self._base.mean / self._current.mean)
         if self._is_baseline_stale():
-            self._phase, self._step, limit = "drain", 2 * MIN_STEP, int(DRAIN_SHARE * served / slack)
+            self._phase = "drain"
+            self._step = 2 * MIN_STEP
+            limit = int(DRAIN_SHARE * served / slack)
         elif self._phase == "climb" and self._current.is_slower_than(self._base, QUEUE_FACTOR * slack):
             limit = math.ceil(served - 0.2)
             self._phase = "hold"
             self._rounds_to_wait = min(MAX_HOLD_ROUNDS if self._current.precise else 2, 2 * limit - 1)
         elif not self._rounds_to_wait:
-            limit, self._step = math.ceil(limit * (1 + self._step)), min(MAX_STEP, 1.2 * self._step)
+            limit = math.ceil(limit * (1 + self._step))
+            self._step = min(MAX_STEP, 1.2 * self._step)
         self._begin_round(min(limit, ceiling))
 
     def _is_baseline_stale(self) -> bool:
@@ -156,7 +177,8 @@ class AdaptiveLimit:
         return self._base.is_slower_than(self._current, REMEASURE_FACTOR * self._slack)
 
     def _measure_jitter(self) -> None:
-        before, self._hold_latency = self._hold_latency, self._current.mean if self._phase == "hold" else 0.0
+        before = self._hold_latency
+        self._hold_latency = self._current.mean if self._phase == "hold" else 0.0
         if before and self._hold_latency:
             self._jitter += 0.15 * (min(MAX_SLACK, abs(self._hold_latency / before - 1)) - self._jitter)
 
@@ -166,5 +188,7 @@ class AdaptiveLimit:
         return 1 + min(MAX_SLACK, 6 * max(0.0, self._jitter - USUAL_JITTER))
 
     def _begin_round(self, limit: int) -> None:
-        self.round, self.value = self.round + 1, max(1, limit)
-        self._current, self._errors = Latencies(), 0
+        self.round = self.round + 1
+        self.value = max(1, limit)
+        self._current = Latencies()
+        self._errors = 0

@@ -61,7 +61,8 @@ class Allocations:
     tag = "resources"
 
     def __init__(self, host: ServiceHost, permits: SharedPermits) -> None:
-        self._host, self._permits = host, permits
+        self._host = host
+        self._permits = permits
         self._until: dict[tuple[str, str], float] = {}
         """(key, holder) -> when the permit expires."""
 
@@ -72,7 +73,8 @@ class Allocations:
         Waits up to three seconds for a permit of `concurrency.KEY` and a turn of `rates.KEY`, then answers 409. If you
         ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
         """
-        key, holder = permit.key, permit.holder
+        key = permit.key
+        holder = permit.holder
         limited, rated = await self._require_limits(key)
         renews = limited and self._until.get((key, holder), 0) > read_boottime()
         shared = SharedRate(self._host.rpc.call_local, key, Unlimited())

@@ -59,7 +59,9 @@ LIMITS = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, *SHARED_MEMORY.values())
 
 
 def apply_resource_limits(host: ServiceHost) -> None:
-    core, settings, node = host.core, host.settings, host.config.node
+    core = host.core
+    settings = host.settings
+    node = host.config.node
     mesh_limit = settings.get(NODE_CONCURRENCY, node.name) or settings.get(CONCURRENCY)
     node_limit = core.config.concurrency if "collect" in node.roles else 0
     core.executor.concurrency = min(mesh_limit or node_limit, node_limit)

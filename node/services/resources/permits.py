@@ -100,13 +100,15 @@ class PermitQueue:
         while self.waiting and now >= self._opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
             if (claim := self.waiting.pop(request)).until > now:
-                self.open[request], claim.round = claim, self._adaptive.round
+                self.open[request] = claim
+                claim.round = self._adaptive.round
                 claim.granted.set()
 
 
 class SharedPermits:
     def __init__(self, host: ServiceHost, rates: SharedRates) -> None:
-        self._host, self._rates = host, rates
+        self._host = host
+        self._rates = rates
         self.permits: dict[str, PermitQueue] = {}
 
     def drop_unused_queues(self, now: float) -> None:
@@ -131,13 +133,17 @@ class SharedPermits:
     @handles
     async def give_permit(self, call: GivePermit) -> bool:
         """Return False if the caller must claim again. Raises Refused 503 without the lock."""
-        key, request, now = call.key, call.request, read_boottime()
+        key = call.key
+        request = call.request
+        now = read_boottime()
         if (setting := self.get_setting(key)) is None:
             return True
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
             self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
-        permits, lock, given = self.permits[key], self._rates.ensure_lock(key, now), None
+        permits = self.permits[key]
+        lock = self._rates.ensure_lock(key, now)
+        given = None
         match call.action:
             case "claim":
                 given = permits.claim_permit(request, now)

@@ -58,7 +58,8 @@ class TokenSchedule:
 
     def measure_rate(self, now: float) -> None:
         """Set `per_second` from the tokens since the last call."""
-        (then, granted), self._measured = self._measured, (now, self.granted)
+        (then, granted) = self._measured
+        self._measured = (now, self.granted)
         self.per_second = round((self.granted - granted) / (now - then), 1)
 
     def take_token(self, amount: float, rate: float, now: float) -> tuple[bool, float]:
@@ -68,13 +69,15 @@ class TokenSchedule:
             return False, GRANT_AHEAD / 2
         if start >= self.until:
             raise build_refusal(503, "no-turn", self.trouble)
-        self.last, self.granted = start, self.granted + amount
+        self.last = start
+        self.granted = self.granted + amount
         return True, start - now
 
 
 class SharedRates:
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._lock_key = host, uuid.uuid4().hex
+        self._host = host
+        self._lock_key = uuid.uuid4().hex
         self.schedules: dict[str, TokenSchedule] = {}
 
     def get_rate(self, key: str, task_rate: float | None) -> float:
@@ -108,7 +111,8 @@ class SharedRates:
     @handles
     async def give_turn(self, call: GiveTurn) -> tuple[bool, float, float]:
         """Return the result of `TokenSchedule.take_token`, and the seconds between two turns."""
-        now, rate = read_boottime(), self.get_rate(call.key, call.rate)
+        now = read_boottime()
+        rate = self.get_rate(call.key, call.rate)
         return (*self.ensure_lock(call.key, now).take_token(call.amount, rate * USABLE_SHARE, now), 1 / rate)
 
     def ensure_lock(self, key: str, now: float) -> TokenSchedule:
@@ -119,7 +123,8 @@ class SharedRates:
         return schedule
 
     async def _acquire_lock(self, key: str, schedule: TokenSchedule) -> None:
-        sent_at, name = read_boottime(), self._host.config.node.name
+        sent_at = read_boottime()
+        name = self._host.config.node.name
         try:
             lock = await self._host.locks.acquire(LOCK_TENANT, key, holder=name, ttl=LOCK_TTL, key=self._lock_key)
         except Refused as refused:

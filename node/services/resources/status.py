@@ -21,7 +21,9 @@ class ResourceStatus:
     tag = "resources"
 
     def __init__(self, host: ServiceHost, rates: SharedRates, permits: SharedPermits) -> None:
-        self._host, self._rates, self._permits = host, rates, permits
+        self._host = host
+        self._rates = rates
+        self._permits = permits
 
     @get("/v1/resources", role="viewer", scope="tenant")
     async def list_resources(self, caller: Caller) -> list[ResourceUse]:
@@ -50,7 +52,9 @@ class ResourceStatus:
                 yield ResourceUse("tenant", name, "shards", running, policy.running, f"tenants.{name}")
 
     def _list_node_usage(self) -> Iterator[ResourceUse]:
-        node, executor, memory = self._host.config.node.name, self._host.core.executor, self._host.memory
+        node = self._host.config.node.name
+        executor = self._host.core.executor
+        memory = self._host.memory
         setting = NODE_CONCURRENCY.prefix + node
         yield ResourceUse("node", node, "shards", executor.running_count, executor.concurrency, setting, node)
         yield ResourceUse("node", node, "memory", memory.largest, memory.worker_limit or 0, MEMORY.key, node)
@@ -65,9 +69,11 @@ class ResourceStatus:
         for key, setting in self._host.settings.get_all_values(TARGET_CONCURRENCY).items():
             if self._rates.is_coordinator(key):
                 queue = self._permits.permits.get(key, PermitQueue())
-                limit, name = queue.compute_limit(setting), TARGET_CONCURRENCY.prefix + key
+                limit = queue.compute_limit(setting)
+                name = TARGET_CONCURRENCY.prefix + key
                 use = ResourceUse("target", key, "permits", len(queue.open), limit, name)
-                use.waiting, use.holders = len(queue.waiting), queue.holders
+                use.waiting = len(queue.waiting)
+                use.holders = queue.holders
                 yield use
 
 

@@ -41,7 +41,9 @@ ERASURE_TIMEOUT = 6 * 3600.0
 """Seconds for one call. An erasure reads every file of a sink."""
 LOCK_WAIT = 60.0
 MAX_PROBLEMS = 10
-_SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the error messages and examples"
+_SHARDS = "the shard bounds and positions"
+_CURSOR = "the cursor"
+_ERRORS = "the error messages and examples"
 IN_DEFINITION = (
     "a value stays in the task's definition or an earlier version of it; to remove it, delete the task, which the mesh "
     "forgets after 30 days, and create one with another name"
@@ -103,7 +105,8 @@ class SinkErasures:
 
     @handles
     async def _erase_records(self, call: EraseRecords) -> tuple[int, str | None]:
-        erasure, tenant = call.erasure, call.tenant
+        erasure = call.erasure
+        tenant = call.tenant
         locks = TaskLocks(self._host.rpc.call_local, tenant, lambda: "an erasure")
         count = 0
         problems = []

@@ -85,7 +85,9 @@ class Sweeper:
     """`deleted`: kind of item -> how many this node has deleted."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._core, self._compactor = host, host.core, host.driver.compactor
+        self._host = host
+        self._core = host.core
+        self._compactor = host.driver.compactor
         self.sinks = SinkErasures(host)
         self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
@@ -283,7 +285,8 @@ class Sweeper:
         try:
             for companion in self._open_task_readers(first, SweepRequest()):
                 tasks = self._open_task_readers(compared, SweepRequest(task=str(compared)))
-                name, result.tenant = tasks[0].group.name if tasks else None, companion.group.tenant
+                name = tasks[0].group.name if tasks else None
+                result.tenant = companion.group.tenant
                 if request.selects_task(compared, result.tenant, name) and find_remains(companion.facts, erasure):
                     result.name = f"{name or compared} (diff)"
                     if companion.get_state()[0] in ("running", "pending"):
@@ -308,7 +311,8 @@ class Sweeper:
     async def _erase_records(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
             return
-        runs, running = set(reader.facts.runs), reader.get_state()[0] == "running"
+        runs = set(reader.facts.runs)
+        running = reader.get_state()[0] == "running"
         if running or runs or reader.id.group_index in reader.group.done:
             erasure = msgspec.structs.replace(erasure, task=str(reader.id))
             count, problem = await self.sinks.erase_records(reader.live_task, erasure)
@@ -321,7 +325,8 @@ class Sweeper:
 
     async def _erase_letters(self, reader: TaskReader, erasure: Erasure, since_ms: int, result: DeletionReport) -> None:
         """Erase matching dead letters, including those that were replayed and are no longer listed."""
-        task, facts = reader.id, reader.facts
+        task = reader.id
+        facts = reader.facts
         letters = facts.collect_letters().values()
         renames = bool(reader.effective.spec.transform or reader.effective.spec.streams or reader.effective.generation)
         ids = {

@@ -95,7 +95,8 @@ class ConnectionRoutes:
     tag = "connections"
 
     def __init__(self, host: ServiceHost, distribution: SecretDistribution) -> None:
-        self._host, self._distribution = host, distribution
+        self._host = host
+        self._distribution = distribution
         self._running = Counter[str]()
 
     @get("/v1/connections", role="viewer", scope="tenant")
@@ -128,7 +129,8 @@ class ConnectionRoutes:
         return self._add_holders(info)
 
     def _add_holders(self, info: ConnectionInfo) -> ConnectionInfo:
-        key, live = make_connection_key(info.tenant, info.name), self._host.core.ownership.get_live_nodes()
+        key = make_connection_key(info.tenant, info.name)
+        live = self._host.core.ownership.get_live_nodes()
         names = (facts.name for node, facts in self._host.node_facts.items() if node in live and key in facts.secrets)
         return replace(info, nodes=tuple(sorted(names)))
 
@@ -149,7 +151,8 @@ class ConnectionRoutes:
         With a token for the whole mesh, this allows the host and port for that connection alone. A replaced connection
         passes on nothing except its `nodes`.
         """
-        key, known = make_connection_key(owner, name), self._host.health.list_connections()
+        key = make_connection_key(owner, name)
+        known = self._host.health.list_connections()
         with _hide_input():
             spec, _ = await read_typed_body(request, ConnectionSpec)
             spec = replace(spec, nodes=self._distribution.choose_nodes(key, spec.nodes))
@@ -185,7 +188,8 @@ class ConnectionRoutes:
         """
         with _hide_input():
             changes, given = await read_typed_body(request, ConnectionPatch)
-        info, key = await self.get_connection(name, owner), make_connection_key(owner, name)
+        info = await self.get_connection(name, owner)
+        key = make_connection_key(owner, name)
         if caller.tenant and info.granted:
             detail = "an admin of the whole mesh has added this connection; ask them to change it, or add your own"
             raise build_refusal(403, "tenant", detail)
@@ -252,7 +256,8 @@ class ConnectionRoutes:
         force: Annotated[bool, Param("Remove it even if tasks use it.")] = False,
     ) -> ConnectionChange:
         """Remove a connection from all nodes. It is refused while unfinished or scheduled tasks use it."""
-        info, key = await self.get_connection(name, owner), make_connection_key(owner, name)
+        info = await self.get_connection(name, owner)
+        key = make_connection_key(owner, name)
         if (tasks := await self._list_dependent_tasks(key)) and not force:
             remedy = "change or delete them first, or remove it anyway with --force"
             raise build_refusal(409, "in-use", f"these tasks use the connection {name!r}: {tasks}; {remedy}")
@@ -303,8 +308,10 @@ class ConnectionRoutes:
         schema: Annotated[str, Param("The SQL schema whose tables to list.")] = "",
     ) -> ConnectionTest:
         """Connect and sign in, from a node that has the connection. It answers 422 with the cause if that fails."""
-        host, info = self._host, await self.get_connection(name, owner)
-        key, live = make_connection_key(owner, name), host.core.ownership.get_live_nodes()
+        host = self._host
+        info = await self.get_connection(name, owner)
+        key = make_connection_key(owner, name)
+        live = host.core.ownership.get_live_nodes()
         holders = [node for node, facts in host.node_facts.items() if node in live and key in facts.secrets]
         if not holders:
             raise build_refusal(409, "no-node", f"no live node has the connection {name!r}; add it again")
@@ -319,7 +326,8 @@ class ConnectionRoutes:
 
     @handles
     async def _probe_here(self, call: ProbeConnection) -> ConnectionTest:
-        host, tenant = self._host, call.connection.tenant
+        host = self._host
+        tenant = call.connection.tenant
         if self._running[tenant] >= MAX_CONCURRENT_TESTS:
             raise build_refusal(429, "busy", "other connections of the tenant are being tested", retry_after=2)
         job = build_probe_job(

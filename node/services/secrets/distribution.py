@@ -94,7 +94,8 @@ class _Receipt(msgspec.Struct, frozen=True, array_like=True):
 class SecretDistribution:
     def __init__(self, host: ServiceHost) -> None:
         assert host.secrets.folder is not None
-        self._host, self._folder = host, host.secrets.folder
+        self._host = host
+        self._folder = host.secrets.folder
         self.catalog = host.health.secret_catalog = host.get_shared_records(SecretCatalog)
         self._receipts: dict[str, _Receipt] = {}
         for path in (self._folder / ".versions").glob("*"):
@@ -138,7 +139,8 @@ class SecretDistribution:
         self, name: str, value: SecretValue | None, nodes: tuple[str, ...] = (), info: ConnectionInfo | None = None
     ) -> SecretChange:
         """Store a value on these nodes or on all, or with None delete it."""
-        host, known = self._host, self.catalog.get(name.encode())
+        host = self._host
+        known = self.catalog.get(name.encode())
         at_ms = max(read_wall_ms(), known.at_ms + 1 if known else 0)
         version = SecretVersion(
             name=name,
@@ -149,7 +151,8 @@ class SecretDistribution:
             connection=info,
             tenant_epoch=host.settings.get_tenant_epoch(parse_secret_owner(name)),
         )
-        change, live = SecretChange(name=name, nodes=[], failed={}), self._list_live_nodes()
+        change = SecretChange(name=name, nodes=[], failed={})
+        live = self._list_live_nodes()
         await asyncio.gather(*(self._send_change(node, live[node], version, value, change) for node in live))
         change.nodes.sort()
         if change.nodes or (value is None and known is not None):
@@ -179,7 +182,8 @@ class SecretDistribution:
         await self._share_replacement(call)
 
     async def _share_replacement(self, call: ReplaceSecret) -> None:
-        host, name = self._host, call.name
+        host = self._host
+        name = call.name
         if host.secrets.find_env_variable(name) is not None:
             outcomes = await host.collect_outcomes(ReplaceVariable(name, call.value), within=TIMEOUT)
             stored = [node for node, outcome in outcomes if outcome is True]
@@ -322,7 +326,8 @@ class SecretDistribution:
                     log.warning("a secret could not be updated", secret=version.name, error=str(error))
                     retry_at[version.name] = read_boottime() + RETRY_INTERVAL
             # The node that made a change may have stopped before it shared the version.
-            before, unshared = unshared, self._list_unshared_versions()
+            before = unshared
+            unshared = self._list_unshared_versions()
             if overdue := [version for version in unshared if version in before]:
                 with contextlib.suppress(Refused):
                     await self._host.share_records(self.catalog, *overdue)
@@ -337,7 +342,8 @@ class SecretDistribution:
         ]
 
     async def _catch_up(self, version: SecretVersion) -> None:
-        name, path = version.name, self._folder / version.name
+        name = version.name
+        path = self._folder / version.name
         if name not in self._receipts and path.exists() and path.stat().st_mtime * 1000 > version.at_ms:
             self._save_receipt(_Receipt(version))  # the operator has written the file since
         elif not version.belongs_on(self._host.config.node.name):
@@ -361,7 +367,8 @@ class SecretDistribution:
 
     @handles
     async def _read_value(self, call: FetchSecret) -> SecretValue | None:
-        name, secrets = call.version.name, self._host.secrets
+        name = call.version.name
+        secrets = self._host.secrets
         if (receipt := self._receipts.get(name)) is not None and receipt.version.stamp == call.version.stamp:
             with contextlib.suppress(Retryable):
                 hosts = secrets.read_hosts(name)

@@ -123,7 +123,8 @@ class SettingService(Service):
 
     def _publish_changes(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
         """Publish the changes. Like a membership change, each is an event on every node."""
-        known, events = {revision.stamp for revision in before}, self.host.events
+        known = {revision.stamp for revision in before}
+        events = self.host.events
         for revision in after:
             if revision.stamp not in known:
                 events.publish(
@@ -140,7 +141,8 @@ class SettingService(Service):
     @get("/v1/config", role="viewer")
     async def list_settings(self, caller: Caller) -> Reply[SettingList]:
         """List all settings, and the revision that each node applies."""
-        nodes, values = await self._list_node_revisions(), self._open_view(caller).list_values()
+        nodes = await self._list_node_revisions()
+        values = self._open_view(caller).list_values()
         return self._add_etag(SettingList(revision=self._settings.revision, settings=values, nodes=nodes))
 
     @get("/v1/config/history", role="viewer")
@@ -191,7 +193,8 @@ class SettingService(Service):
     async def _apply_change(
         self, change: ChangeRequest, values: Mapping[str, Any], lasts: float | None = None
     ) -> Reply[SettingRevision]:
-        who, expected = change.caller.name, change.if_revision
+        who = change.caller.name
+        expected = change.if_revision
         revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
         _refuse_tenant_deletion(revision)
         await self._check_values_on_peers(values)
@@ -200,7 +203,8 @@ class SettingService(Service):
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
             edits = SettingsView(self.host, admin=False).describe_revision(revision).changes
-            before, after = {edit.key: edit.before for edit in edits}, {edit.key: edit.after for edit in edits}
+            before = {edit.key: edit.before for edit in edits}
+            after = {edit.key: edit.after for edit in edits}
             record_change(change.request, before, after)
         return self._add_etag(self._open_view(change.caller).describe_revision(revision))
 
@@ -223,7 +227,8 @@ class SettingService(Service):
 
     async def _check_values_on_peers(self, changes: Mapping[str, Any]) -> None:
         """Raise Refused 422 if another live node cannot use a value. It may have another version, or other plugins."""
-        core, problems = self.host.core, SpecProblems()
+        core = self.host.core
+        problems = SpecProblems()
         names = {node: core.ownership.members[node].meta.name for node in core.ownership.get_live_nodes() - {core.me}}
         answers = await self.host.rpc.call_all(names, CheckSettings(msgspec.json.encode(changes)))
         for node, mistakes in answers.items():
@@ -234,7 +239,8 @@ class SettingService(Service):
 
     @handles
     async def _check_values(self, call: CheckSettings) -> list[tuple[str, str]]:
-        settings, changes = self._settings, msgspec.json.decode(call.json)
+        settings = self._settings
+        changes = msgspec.json.decode(call.json)
         known = {key: value for key, value in changes.items() if settings.find_setting(key)}
         return [(item.pointer, item.message) for item in settings.validate_changes(known).items]
 
@@ -243,7 +249,8 @@ def _refuse_tenant_deletion(revision: Revision) -> None:
     """Refuse to delete a tenant, or to undo its deletion: what it owns would pass to the next tenant of its name."""
     problems = SpecProblems()
     for key, edit in revision.edits.items():
-        name, pointer = key.partition(".")[2], f"/{escape_pointer(key)}"
+        name = key.partition(".")[2]
+        pointer = f"/{escape_pointer(key)}"
         is_temporary = revision.until_ms and edit.before == UNSET
         if TENANT_EPOCHS.matches_key(key):
             remedy = "leave it out"

@@ -21,7 +21,9 @@ class SettingsView:
     """`admin`: show private values too."""
 
     def __init__(self, host: ServiceHost, *, admin: bool) -> None:
-        self._settings, self._roster, self._admin = host.settings, host.roster, admin
+        self._settings = host.settings
+        self._roster = host.roster
+        self._admin = admin
         host.settings.refresh()
         conflicts = find_revision_conflicts(host.settings.applied)
         self._winners = {(conflict.key, conflict.lost.stamp): conflict.won for conflict in conflicts}
@@ -42,10 +44,13 @@ class SettingsView:
         default = _expand_defaults(setting.default) if setting else None
         result = SettingValue(key=key, value=default, default=default, about=setting.about if setting else UNKNOWN)
         if setting:
-            result.title, result.schema = setting.title, _build_schema(setting)
+            result.title = setting.title
+            result.schema = _build_schema(setting)
         if revision := self._find_revision(key):
-            result.value, result.revision = self._decode_or_mask_value(key, revision.edits[key].value), revision.number
-            result.who, result.at = revision.who, format_timestamp(revision.at_ms)
+            result.value = self._decode_or_mask_value(key, revision.edits[key].value)
+            result.revision = revision.number
+            result.who = revision.who
+            result.at = format_timestamp(revision.at_ms)
             result.until = _format_expiry(revision)
         return result
 
@@ -68,13 +73,15 @@ class SettingsView:
         """Describe a conflict as the data of an event."""
 
         def describe_side(revision: Revision) -> dict[str, Any]:
-            node, value = self._get_node_name(revision), self._describe_change(revision, conflict.key).after
+            node = self._get_node_name(revision)
+            value = self._describe_change(revision, conflict.key).after
             return {"revision": revision.number, "node": node, "who": revision.who, "value": value}
 
         return {"key": conflict.key, "won": describe_side(conflict.won), "lost": describe_side(conflict.lost)}
 
     def _describe_change(self, revision: Revision, key: str) -> SettingChange:
-        edit, winner = revision.edits[key], self._winners.get((key, revision.stamp))
+        edit = revision.edits[key]
+        winner = self._winners.get((key, revision.stamp))
         return SettingChange(
             key=key,
             before=self._decode_or_mask_value(key, edit.before),

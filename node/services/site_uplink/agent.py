@@ -50,8 +50,10 @@ log = get_logger(__name__)
 
 ROUND_INTERVAL = 1.0
 """Seconds between two looks at the local tasks."""
-MIN_SYNC_INTERVAL, MAX_SYNC_INTERVAL = 0.25, 600.0
-MIN_BACKOFF, MAX_BACKOFF = 0.5, 20.0
+MIN_SYNC_INTERVAL = 0.25
+MAX_SYNC_INTERVAL = 600.0
+MIN_BACKOFF = 0.5
+MAX_BACKOFF = 20.0
 """Seconds between two attempts while the link is down."""
 OUTAGE_SECONDS = 15.0
 """A shorter outage raises no alert."""
@@ -63,7 +65,8 @@ ALERT_SECONDS = 3600.0
 """Seconds for which reports mention the alert of a plugin, counted from the first that reaches the main mesh."""
 MAX_CLOCK_ERROR = 300.0
 """Seconds by which the clock of a site may be wrong without a warning."""
-MAX_URLS, MAX_DEPTH = 16, 64
+MAX_URLS = 16
+MAX_DEPTH = 64
 """The most addresses that the main mesh may name, and the most levels of nesting in its answer."""
 _UNKNOWN = (
     "the main mesh does not know the task {name}, perhaps because it was restored from a backup. The site has paused "
@@ -86,14 +89,20 @@ class UpstreamAgent:
     forwarder: "Forwarder"
 
     def __init__(self, host: ServiceHost, link: HttpsLink, state: SiteState) -> None:
-        self._host, self._link, self._state = host, link, state
+        self._host = host
+        self._link = link
+        self._state = state
         self._tasks = AssignedTasks(host, state, self._save_state, self.announce_assignments)
         self._report = SiteReport()
-        self._sync_due, self._round_due, self._has_report = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._sync_due = asyncio.Event()
+        self._round_due = asyncio.Event()
+        self._has_report = asyncio.Event()
         self._sync_lock = asyncio.Lock()
-        self._instance, self._previous = "", list[str]()
+        self._instance = ""
+        self._previous = list[str]()
         self._announced: object = None
-        self._outage, self._answered_at = "", read_boottime()
+        self._outage = ""
+        self._answered_at = read_boottime()
         self._token_error = self._round_error = ""
         self._clock_error = 0.0
         self._log_risks: dict[str, str] = {}
@@ -107,7 +116,8 @@ class UpstreamAgent:
         """Choose a new instance id, and save it before the main mesh can see it. Raises OSError."""
         known = self._state.instances
         self._previous = [*known[:1], *known[1:][1 - MAX_PREVIOUS_INSTANCES :]]
-        self._instance, self._link.headers = generate_instance(), None
+        self._instance = generate_instance()
+        self._link.headers = None
         self._state.instances = [*self._previous, self._instance]
         self._save_state()
 
@@ -186,7 +196,8 @@ class UpstreamAgent:
             self._save_state()
 
     async def _update_report(self) -> None:
-        backlogs, before = await self.forwarder.read_backlogs(), self._report
+        backlogs = await self.forwarder.read_backlogs()
+        before = self._report
         reports = [self._tasks.describe_assignment(assignment) for assignment in self._state.assignments]
         self._log_risks = {}
         for report in reports:
@@ -280,17 +291,20 @@ class UpstreamAgent:
             self._clock_error = 0.0 if answer.at is None else time.time() - answer.at
             self._store_answer(answer)
             for local in (local for local in state.tasks.values() if local.has_new_alert):
-                local.has_new_alert, local.alert_until = False, time.time() + ALERT_SECONDS
+                local.has_new_alert = False
+                local.alert_until = time.time() + ALERT_SECONDS
             if self._outage or self._link.headers is None:
                 log.info("connected to the main mesh", site=state.name, url=self._link.url)
                 self._link.headers = headers
                 self.forwarder.on_link_up()
-            self._outage, self._answered_at = "", read_boottime()
+            self._answered_at = read_boottime()
+            self._outage = ""
             return answer.interval
 
     async def _enroll(self, invitation: Invitation) -> None:
         """Exchange the token. If it is refused, a site that has a credential continues with that."""
-        state, token = self._state, parse_site_token(invitation.token)
+        state = self._state
+        token = parse_site_token(invitation.token)
         verifier = hash_credential(invitation.credential).hex()
         request = EnrollRequest(name=token.name, secret=token.secret.hex(), verifier=verifier, protocol=SITE_PROTOCOL)
         try:
@@ -303,7 +317,9 @@ class UpstreamAgent:
                 state.invitation = None
                 return
             raise
-        state.credential, state.invitation, state.urls = invitation.credential, None, answer.urls[:MAX_URLS]
+        state.urls = answer.urls[:MAX_URLS]
+        state.credential = invitation.credential
+        state.invitation = None
         state.tokens.append(hash_credential(invitation.token))
         self._token_error = ""
         self._save_state()
@@ -319,7 +335,8 @@ class UpstreamAgent:
             self._save_state()
 
     def _store_answer(self, answer: SyncAnswer) -> None:
-        state, listed = self._state, answer.assignments
+        state = self._state
+        listed = answer.assignments
         urls = answer.urls[:MAX_URLS] or state.urls
         changes: dict[str, object] = {"instances": [self._instance], "halted": "", "urls": urls}
         if listed is None:
@@ -349,7 +366,8 @@ class UpstreamAgent:
 
     def _explain_orphan(self, assignment: Assignment, ending: str | None) -> str:
         """Say why the site keeps a task that the main mesh does not list; "" if it can be removed."""
-        local, name = self._state.tasks.get(assignment.task), derive_local_name(assignment)
+        local = self._state.tasks.get(assignment.task)
+        name = derive_local_name(assignment)
         if local is None:
             return ""
         discard = f"To discard the task instead, run `collect task delete {name} --tenant upstream` at the site"
@@ -427,7 +445,8 @@ def decode_answer(body: bytes) -> SyncAnswer:
 
 def _summarize_report(report: TaskReport) -> object:
     """Return the parts of a report whose change is sent at once. The start and the end of each run are not."""
-    backlog, state = report.backlog, "scheduled" if report.state == "running" else report.state
+    backlog = report.backlog
+    state = "scheduled" if report.state == "running" else report.state
     delivery = (backlog.code, backlog.blocked, backlog.notice_at, backlog.delivered_at is None)
     return report.task, state, report.last_run, report.code, len(report.warnings), bool(report.dead_letters), delivery
 

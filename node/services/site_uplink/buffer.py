@@ -35,7 +35,8 @@ LogKey = tuple[str, str]
 """The id of a task in the main mesh, and the name of a stream."""
 Definition = tuple[int, int, str, int]
 """The task's submit time, `BufferedShard.definition`, and the refreshes of the stream. A change makes it start over."""
-BUFFER_FILE, KEY_FILE = "buffer.sqlite", "buffer.key"
+BUFFER_FILE = "buffer.sqlite"
+KEY_FILE = "buffer.key"
 MAX_RESUMABLE_BYTES = 1 << 20
 """A run whose plan and positions are larger cannot be taken over by a restored site."""
 _TABLES = """
@@ -184,7 +185,8 @@ class Buffer:
 
     def open_shard(self, call: OpenBuffer, definition: Definition, *, accepts: int, refreshes: int) -> ShardState:
         """Begin the generation and the run of a shard if they are new, and return its checkpoint."""
-        shard, key = call.shard, (call.shard.task, call.shard.stream)
+        shard = call.shard
+        key = (call.shard.task, call.shard.stream)
         self.abort_commit(shard)
         with self.change_log(key, Log(created_ms=definition[0], seen_accepts=accepts)) as log:
             if log.local_generation is None and call.continues:
@@ -208,12 +210,17 @@ class Buffer:
         if log.local_generation is not None and local < log.local_generation:
             raise build_refusal(409, "superseded", "the task has started over since this run began")
         log.is_adopting = log.is_adopting and log.definition == definition
-        log.local_generation, log.stale_generation, log.definition, log.replay = local, None, definition, None
+        log.local_generation = local
+        log.stale_generation = None
+        log.definition = definition
+        log.replay = None
         if log.is_adopting and log.run is not None:
             self._rename_run(key, log, "")  # a new generation may use the same run ids
             return
         log.generation = max(log.generation, log.sink_generation - log.offsets[0]) + 1
-        log.run, log.has_begun, log.has_published = None, False, False
+        log.run = None
+        log.has_begun = False
+        log.has_published = False
         self._db.execute("DELETE FROM positions WHERE task = ? AND stream = ?", key)
 
     def _begin_run(self, key: LogKey, log: Log, new: LocalRun, *, is_replay: bool) -> None:
@@ -273,7 +280,9 @@ class Buffer:
 
     def append_data(self, call: AppendBuffer) -> bytes | None:
         """Store data, and commit it if the call says so. Returns the shard's position if it is not the expected one."""
-        shard, commit, key = call.shard, call.commit, (call.shard.task, call.shard.stream)
+        shard = call.shard
+        commit = call.commit
+        key = (call.shard.task, call.shard.stream)
         entry, size = self._uncommitted.get((key, shard.shard), (call.entry, 0))
         with self.change_log(key) as log:
             run = self._require_run(log, shard)
@@ -307,7 +316,8 @@ class Buffer:
                 run = self._add_commit(key, log, run, _build_entry(run, "commit"))
                 self._add_entry(key, log, _build_entry(run, "publish"))
             if _replace_run(log, replace(run, is_published=True)):
-                log.is_adopting, log.collected_at = False, time.time()
+                log.is_adopting = False
+                log.collected_at = time.time()
             log.has_published = True
             log.current_at = log.current_at if log.entries else log.collected_at
 
@@ -320,14 +330,17 @@ class Buffer:
             _replace_run(log, run := replace(run, run=replace(run.run, number=log.last_run, replaces=replaces)))
         entry = replace(entry, run=run.run, starts_run=starts_run, starts_generation=not log.has_begun)
         self._add_entry(key, log, replace(entry, state=self._seal_state(key, log, run)))
-        log.has_begun, log.collected_at = True, entry.at if run.run.changes else log.collected_at
+        log.has_begun = True
+        log.collected_at = entry.at if run.run.changes else log.collected_at
         return run
 
     def _add_entry(self, key: LogKey, log: Log, entry: Entry) -> None:
         entry.size += len(entry.state) + _ENTRY_BYTES
         entry.refreshes = log.refreshes
         self._db.execute("INSERT INTO entries VALUES (NULL, ?, ?, ?, ?)", (*key, entry.id, self._encode(entry)))
-        log.entries, log.records, log.size = log.entries + 1, log.records + entry.records, log.size + entry.size
+        log.entries = log.entries + 1
+        log.records = log.records + entry.records
+        log.size = log.size + entry.size
 
     def _seal_state(self, key: LogKey, log: Log, run: LocalRun) -> bytes:
         if log.run is None or log.definition is None:
@@ -378,7 +391,9 @@ class Buffer:
             for entry in self._iter_deleted_entries(key, log):
                 log.delivered_records += entry.records
                 if entry.kind == "commit":
-                    log.head, log.delivered, log.accepts = entry.id, entry.run, False
+                    log.head = entry.id
+                    log.delivered = entry.run
+                    log.accepts = False
                 if entry.kind == "publish" or entry.run.changes:
                     log.current_at = entry.at
                 if entry.starts_generation:
@@ -386,7 +401,8 @@ class Buffer:
                 if entry.id == answer.id:
                     break
             if isinstance(answer, Committed):
-                log.sequence, log.refused = answer.sequence, log.refused + answer.refused
+                log.refused = log.refused + answer.refused
+                log.sequence = answer.sequence
                 log.delivered_records -= answer.refused
             elif answer.has_records:
                 log.published = entry.run.number
@@ -402,7 +418,9 @@ class Buffer:
                 return
             self._db.execute("DELETE FROM chunks WHERE entry = ?", (entry.id,))
             self._db.execute("DELETE FROM entries WHERE id = ?", (entry.id,))
-            log.entries, log.records, log.size = log.entries - 1, log.records - entry.records, log.size - entry.size
+            log.entries = log.entries - 1
+            log.records = log.records - entry.records
+            log.size = log.size - entry.size
             yield entry
 
     def drop_old_generations(self, key: LogKey, notice: str) -> None:
@@ -410,7 +428,8 @@ class Buffer:
         with self.change_log(key) as log:
             entries = self._iter_deleted_entries(key, log, below_generation=log.generation)
             if records := sum(entry.records for entry in entries):
-                log.notice, log.notice_at = notice.format(records=f"{records:,}"), time.time()
+                log.notice = notice.format(records=f"{records:,}")
+                log.notice_at = time.time()
 
     def rebase_log(self, key: LogKey, onto: Log, state: ResumeState | None, notice: str) -> None:
         """Delete all entries, and let the task start over.
@@ -429,9 +448,12 @@ class Buffer:
                 setattr(log, name, getattr(onto, name))
             for shard, position in (state.shards or {} if state else {}).items():
                 self._write_position(key, "", shard, position)
-            log.is_adopting, log.stale_generation, log.replay = state is not None, log.local_generation, None
+            log.is_adopting = state is not None
+            log.stale_generation = log.local_generation
+            log.replay = None
             log.definition = state.definition if state else None
-            log.notice, log.notice_at = notice.format(records=f"{records:,}"), time.time()
+            log.notice = notice.format(records=f"{records:,}")
+            log.notice_at = time.time()
 
     def remove_log(self, key: LogKey) -> None:
         with self._db:

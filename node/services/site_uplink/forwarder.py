@@ -39,9 +39,11 @@ from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable
 
 T = TypeVar("T")
-MAX_SESSIONS, MAX_ENTRIES = 2, 500
+MAX_SESSIONS = 2
+MAX_ENTRIES = 500
 """Sessions at the same time, and entries in one of them."""
-FIRST_DELAY, MAX_DELAY = 0.5, 30.0
+FIRST_DELAY = 0.5
+MAX_DELAY = 30.0
 """Seconds before a delivery is tried again. The delay doubles."""
 IDLE_DELAY = 30.0
 """Seconds for which the checkpoints of an idle change stream stay in the buffer, so that one session takes several."""
@@ -70,7 +72,9 @@ class DeliveryFailed(Exception):
 
     def __init__(self, text: str, code: str, *, blocked: bool = False, sealed: str = "") -> None:
         super().__init__(text)
-        self.code, self.blocked, self.sealed = code, blocked, sealed
+        self.code = code
+        self.blocked = blocked
+        self.sealed = sealed
 
 
 @dataclass(eq=False)
@@ -90,13 +94,17 @@ class Forwarder:
     """`full_at`: when a shard last had to wait for room, in seconds since the epoch."""
 
     def __init__(self, host: ServiceHost, link: Link, agent: Agent) -> None:
-        self._host, self._sender, self._agent = host, Sender(link), agent
+        self._host = host
+        self._sender = Sender(link)
+        self._agent = agent
         self._assignments: Mapping[str, tuple[Assignment, str]] = {}
         self._thread = ThreadPoolExecutor(1, "buffer")
         self._buffer: Buffer | None = None
-        self._error, self._limit = "", 0
+        self._error = ""
+        self._limit = 0
         self._deliveries: dict[LogKey, _Delivery] = {}
-        self._has_new_log, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_new_log = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._sessions = asyncio.Semaphore(MAX_SESSIONS)
         self.full_at: float | None = None
 
@@ -134,7 +142,8 @@ class Forwarder:
 
     async def run(self, limit_bytes: int) -> None:
         """Open the buffer, and deliver it until cancelled."""
-        self._limit, loop = limit_bytes, asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
+        self._limit = limit_bytes
         try:
             buffer = await loop.run_in_executor(self._thread, Buffer, self._host.data, self._host.secrets.cipher)
         except (sqlite3.Error, OSError, ValueError) as error:
@@ -174,7 +183,8 @@ class Forwarder:
 
     @handles
     async def _open_shard(self, call: calls.OpenBuffer) -> tuple[calls.ShardState, int]:
-        shard, key = call.shard, (call.shard.task, call.shard.stream)
+        shard = call.shard
+        key = (call.shard.task, call.shard.stream)
         buffer, assignment = self._authorize_shard(shard)
         discarded = 0
         if key in buffer.logs and buffer.logs[key].created_ms != assignment.created_ms:
@@ -185,7 +195,8 @@ class Forwarder:
                 raise build_refusal(503, "buffer", f"{cause}; it waits for them. To discard them, run `{command}`")
             await self._remove_log(buffer, key)
         refreshes = _count_stream_refreshes(assignment, key[1])
-        definition, before = (assignment.created_ms, *shard.definition, refreshes), buffer.logs.get(key)
+        definition = (assignment.created_ms, *shard.definition, refreshes)
+        before = buffer.logs.get(key)
         try:
             state = await self._call_buffer(
                 buffer.open_shard,
@@ -251,12 +262,15 @@ class Forwarder:
         while delivery.key in buffer.logs:
             delivery.wake.clear()
             try:
-                wait, delivery.failure, delay = await self._deliver_log(buffer, delivery), None, FIRST_DELAY
+                wait = await self._deliver_log(buffer, delivery)
+                delivery.failure = None
+                delay = FIRST_DELAY
             except Exception as error:  # noqa: BLE001 -- the node also runs the tasks of its owner
                 failure = _describe_failure(error)
                 if str(failure) != str(delivery.failure) and (failure.code != "link" or delivery.failure is None):
                     logger.warning("a delivery failed", task=delivery.key[0], stream=delivery.key[1], error=str(error))
-                delivery.failure, delay = failure, MAX_DELAY if failure.blocked else min(MAX_DELAY, delay * 2)
+                delivery.failure = failure
+                delay = MAX_DELAY if failure.blocked else min(MAX_DELAY, delay * 2)
                 wait = max(delay * random.uniform(0.5, 1), getattr(error, "retry_after", None) or 0)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait):
@@ -301,7 +315,9 @@ class Forwarder:
 
     async def _send_entries(self, buffer: Buffer, delivery: _Delivery, log: Log, entries: list[Entry]) -> None:
         """Without entries, only check the head: a restored site may be unable to collect until it knows."""
-        key, letters, mismatches = delivery.key, list[DeadLetter](), list[wire.Mismatch]()
+        key = delivery.key
+        letters = list[DeadLetter]()
+        mismatches = list[wire.Mismatch]()
 
         async def on_message(message: wire.ReceiverMessage) -> None:
             if isinstance(message, wire.Refusal):
@@ -353,9 +369,11 @@ class Forwarder:
 
     async def _resolve_mismatch(self, buffer: Buffer, delivery: _Delivery, mismatch: wire.Mismatch) -> None:
         """Raise DeliveryFailed unless the site can continue by itself, or the user has accepted the sink."""
-        key, head = delivery.key, mismatch.head
+        key = delivery.key
+        head = mismatch.head
         await self._call_buffer(buffer.update_log, key, sink_generation=mismatch.generation)
-        log, state = buffer.logs[key], buffer.unseal_state(head.state)
+        log = buffer.logs[key]
+        state = buffer.unseal_state(head.state)
         verdict = recovery.judge_mismatch(log, mismatch, state, replayable=self._is_replayable(key[0]))
         if verdict in (Verdict.REBASE, Verdict.RESTART):
             notice = recovery.REBASED if state else recovery.RESTARTED
@@ -389,8 +407,10 @@ class Forwarder:
 
     async def _unblock_log(self, buffer: Buffer, delivery: _Delivery, failure: DeliveryFailed) -> bool:
         """Apply what the user has decided about a delivery that is blocked. Returns False if there is nothing."""
-        key, log = delivery.key, buffer.logs[delivery.key]
-        oldest, replayable = await self._call_buffer(buffer.list_entries, key, 1), self._is_replayable(key[0])
+        key = delivery.key
+        log = buffer.logs[delivery.key]
+        oldest = await self._call_buffer(buffer.list_entries, key, 1)
+        replayable = self._is_replayable(key[0])
         if oldest and oldest[0].run.generation < log.generation and (replayable or failure.code == "forbidden"):
             if replayable and not await self._may_discard_old_generations(buffer, key):
                 if failure.code.startswith("sink-") and self._has_accepted_sink(key[0], log):
@@ -468,7 +488,8 @@ def _format_run_command(assigned: tuple[Assignment, str] | None) -> str:
 def _add_remedy(
     failure: DeliveryFailed, assigned: tuple[Assignment, str] | None, stream: str, *, replayable: bool
 ) -> DeliveryFailed:
-    command, only = _format_run_command(assigned), f" --stream {stream}" if stream else ""
+    command = _format_run_command(assigned)
+    only = f" --stream {stream}" if stream else ""
     refresh = f" To collect everything again and replace the site's records, run `{command} --full-refresh{only}`."
     accept = f" To deliver the buffer and accept a gap or duplicates, run `{command} --accept-sink`"
     return DeliveryFailed(
@@ -508,9 +529,12 @@ def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
     )
     if failures := [(stream, failure) for stream, _, failure in logs if failure]:
         stream, failure = max(failures, key=lambda item: item[1].blocked)
-        backlog.error, backlog.code, backlog.blocked = name_stream(stream, failure), failure.code, failure.blocked
+        backlog.error = name_stream(stream, failure)
+        backlog.code = failure.code
+        backlog.blocked = failure.blocked
         backlog.sealed_error = failure.sealed
     stream, log, _ = max(logs, key=lambda item: item[1].notice_at or 0)
     if log.notice:
-        backlog.notice, backlog.notice_at = name_stream(stream, log.notice), log.notice_at
+        backlog.notice = name_stream(stream, log.notice)
+        backlog.notice_at = log.notice_at
     return backlog

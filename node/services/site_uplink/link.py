@@ -64,7 +64,8 @@ class HttpsLink:
 
     async def post_json(self, path: str, body: msgspec.Struct, headers: Mapping[str, str]) -> bytes:
         """Send a request that may be repeated. Raises as `post_bytes` does, but tries other nodes after a 5xx too."""
-        data, headers = msgspec.json.encode(body), {**headers, "Content-Type": "application/json"}
+        data = msgspec.json.encode(body)
+        headers = {**headers, "Content-Type": "application/json"}
         errors: list[Exception] = []
         for url in self._order_urls():
             try:
@@ -149,7 +150,8 @@ class HttpsLink:
     def _find_proxy(self, url: str) -> str | None:
         if self._proxy:
             return self._proxy
-        proxies, address = urllib.request.getproxies_environment(), URL(url)
+        proxies = urllib.request.getproxies_environment()
+        address = URL(url)
         if "https" not in proxies or urllib.request.proxy_bypass_environment(  # type: ignore[attr-defined]
             f"{address.host}:{address.port}", proxies
         ):

@@ -37,7 +37,8 @@ class Verdict(enum.Enum):
 
 def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published | None:
     """Return the lost answer to the first entry. The next run begins only after this one is published."""
-    head, (generations, runs) = mismatch.head, log.offsets
+    head = mismatch.head
+    (generations, runs) = log.offsets
     is_passed = (mismatch.generation, mismatch.run) > (first.run.generation + generations, first.run.number + runs)
     if first.kind == "publish" and is_passed and mismatch.after == log.head:
         return Published(first.id, has_records=head.id == log.head and mismatch.is_published and head.records > 0)
@@ -46,7 +47,8 @@ def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published |
 
 def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, replayable: bool) -> Verdict:
     """`state`: that of the sink's head, if the site can read it."""
-    head, run = mismatch.head, log.run
+    head = mismatch.head
+    run = log.run
     is_newest = (mismatch.generation, mismatch.run) <= (log.generation + log.offsets[0], log.last_run + log.offsets[1])
     if head.sequence < log.sequence or (head.id == log.head and is_newest):
         return Verdict.BEHIND
@@ -64,11 +66,14 @@ def build_rebased_log(log: Log, mismatch: Mismatch, state: ResumeState | None) -
     """Build the log of a site that has delivered exactly what the sink has."""
     head = mismatch.head
     onto = Log(created_ms=log.created_ms, generation=mismatch.generation, last_run=mismatch.run)
-    onto.head, onto.sequence, onto.sink_generation = head.id, head.sequence, mismatch.generation
+    onto.head = head.id
+    onto.sequence = head.sequence
+    onto.sink_generation = mismatch.generation
     if state is not None:
         onto.delivered = replace(state.run, generation=head.generation, number=head.run)
         onto.run = LocalRun("", onto.delivered, is_published=mismatch.is_published or state.is_replay)
-        onto.has_begun, onto.has_published = True, onto.run.is_published
+        onto.has_published = onto.run.is_published
+        onto.has_begun = True
     return onto
 
 

@@ -105,11 +105,14 @@ def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskRep
     if task.state == "running" and not task.reason and task.spec["source"].get("idle_timeout") == "never":
         report.last_run = ""  # this run can never succeed, so the fact that it reads must end an earlier failure
     elif error is not None:
-        report.code, report.error = error.code, redact_error(task, error.code, error.reason)
+        report.code = error.code
+        report.error = redact_error(task, error.code, error.reason)
     elif task.last_run == "failed":  # the next run has begun
-        report.code, report.error = "failed", redact_error(task, "", task.last_error or "")
+        report.error = redact_error(task, "", task.last_error or "")
+        report.code = "failed"
     elif (task.reason or "").startswith(NO_NODE):
-        report.code, report.error = "no-node", task.reason or ""
+        report.code = "no-node"
+        report.error = task.reason or ""
     elif (task.reason or "").startswith(QUARANTINED):
         report.code = QUARANTINED
         report.error = f"it was paused, because it kept hanging or crashing; see {_format_command('why', task)} there"
@@ -149,7 +152,8 @@ def explain_log_risk(task: Task, source: type[Source], retentions: Mapping[str, 
 
     `retentions`: task -> the seconds for which its source keeps its log, if it has said so.
     """
-    changes, plugin = task.changes, task.spec["source"]["plugin"]
+    changes = task.changes
+    plugin = task.spec["source"]["plugin"]
     if changes is not None and changes.slot:
         size = "" if changes.retained_bytes is None else f" (now {changes.retained_bytes >> 20:,} MiB)"
         return f"the log of the source is growing{size} and can fill its disk, because the slot {changes.slot} keeps it"

@@ -15,7 +15,8 @@ from node.remote.session_calls import MAX_SESSION_BYTES, SessionOutput
 from node.remote.streams import FrameReader, encode_frame
 from node.services.site_uplink.buffer import Entry, Log
 
-MIN_REQUEST_BYTES, FIRST_REQUEST_BYTES = 16 << 10, 256 << 10
+MIN_REQUEST_BYTES = 16 << 10
+FIRST_REQUEST_BYTES = 256 << 10
 REQUEST_SECONDS = 4.0
 """The size of requests follows the speed of the link, so that one takes at most about this long."""
 
@@ -41,7 +42,9 @@ async def iter_frames(
     log: Log, entries: Sequence[Entry], excused: Sequence[tuple[int, int, int]], read_chunk: ReadChunk
 ) -> AsyncIterator[bytes]:
     """Yield the bytes of a session. Small commits that follow each other may be stored as one."""
-    after, run, weight = log.head, None, 0
+    after = log.head
+    run = None
+    weight = 0
     for entry, following in pairwise([*entries, None]):
         assert entry is not None
         if entry.run != run:
@@ -56,7 +59,9 @@ async def iter_frames(
         while chunk := await read_chunk(entry.id, number):
             number = chunk[0]
             yield chunk[1]
-        after, run, weight = entry.id, entry.run, weight + entry.weight
+        after = entry.id
+        run = entry.run
+        weight = weight + entry.weight
         may_wait = following is not None and _can_merge(entry, following) and weight + following.weight <= COMMIT_WEIGHT
         if entry.weight or not may_wait:
             yield encode_frame(wire.Commit(entry.id, entry.state, may_wait))
@@ -72,7 +77,8 @@ class Sender:
     """Sends sessions over a link. `request_bytes`: the size of the next request."""
 
     def __init__(self, link: Link) -> None:
-        self._link, self.request_bytes = link, FIRST_REQUEST_BYTES
+        self._link = link
+        self.request_bytes = FIRST_REQUEST_BYTES
 
     async def send_session(
         self, task: str, frames: AsyncIterator[bytes], on_message: Callable[[wire.ReceiverMessage], Awaitable[None]]
@@ -82,7 +88,10 @@ class Sender:
         Raises Refused and ConnectionError.
         """
         reader = FrameReader[wire.ReceiverMessage](wire.ReceiverMessage, wire.MAX_FRAME_BYTES)
-        query, unsent, has_more, output = {"task": task}, bytearray(), True, SessionOutput()
+        query = {"task": task}
+        unsent = bytearray()
+        has_more = True
+        output = SessionOutput()
         while not output.has_ended:
             while has_more and len(unsent) < self.request_bytes:
                 unsent += (frame := await anext(frames, b""))
@@ -97,7 +106,8 @@ class Sender:
         return output
 
     async def _post_body(self, body: bytes, query: dict[str, str]) -> wire.DeliveryReply:
-        began, is_slow = time.monotonic(), True
+        began = time.monotonic()
+        is_slow = True
         try:
             answer = await self._link.post_bytes(DELIVERY_PATH, body, query)
             is_slow = time.monotonic() - began > REQUEST_SECONDS

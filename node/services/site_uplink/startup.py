@@ -62,5 +62,7 @@ def accept_token(state: SiteState, text: str) -> None:
             f"this data directory belongs to the site {state.name}, but the token is for {other}. Use another "
             f"--data-dir, or start without --upstream{rebuilt if token.name == state.name else ''}"
         )
-    state.name, state.authority, state.token_urls = token.name, token.authority, list(token.urls)
+    state.name = token.name
+    state.authority = token.authority
+    state.token_urls = list(token.urls)
     state.invitation = Invitation(text, generate_credential(token.name))

@@ -38,7 +38,8 @@ from node.spec.problems import InvalidSpec
 
 log = get_logger(__name__)
 
-RELEASE_INTERVAL, RELEASE_PATIENCE = 30.0, 30 * 86_400.0
+RELEASE_INTERVAL = 30.0
+RELEASE_PATIENCE = 30 * 86_400.0
 """Seconds between two attempts to drop a replication slot, and until the last one."""
 _NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
@@ -63,7 +64,10 @@ class AssignedTasks:
     def __init__(
         self, host: ServiceHost, state: SiteState, save: Callable[[], None], announce: Callable[[], None]
     ) -> None:
-        self._host, self._state, self._save, self._announce = host, state, save, announce
+        self._host = host
+        self._state = state
+        self._save = save
+        self._announce = announce
         self._lock = asyncio.Lock()
         self.tasks: dict[str, Task] = {}
         self.refusals: dict[str, str] = {}
@@ -106,10 +110,14 @@ class AssignedTasks:
     def _check_assignments(self, assignments: dict[str, Assignment]) -> dict[str, CheckedSpec | str]:
         """Return the local spec of each assignment, or why it is refused."""
         context = self._host.health.build_spec_context()
-        earlier, self._checked = self._checked if context == self._context else {}, {}
-        self._context, results, names = context, dict[str, CheckedSpec | str](), set[str]()
+        earlier = self._checked if context == self._context else {}
+        self._checked = {}
+        self._context = context
+        results = dict[str, CheckedSpec | str]()
+        names = set[str]()
         for task, assignment in assignments.items():
-            digest, name = task + _hash_definition(assignment), derive_local_name(assignment)
+            digest = task + _hash_definition(assignment)
+            name = derive_local_name(assignment)
             self._checked[digest] = earlier.get(digest) or self._check_assignment(assignment, context)
             results[task] = f"the site has another task named {name}" if name in names else self._checked[digest]
             names.add(name)
@@ -207,7 +215,8 @@ class AssignedTasks:
         log.info("a task was assigned", task=checked.name, id=local.id)
 
     async def _update_definition(self, local: LocalTask, assignment: Assignment, checked: CheckedSpec) -> None:
-        applied, digest = local.applied, _hash_definition(assignment)
+        applied = local.applied
+        digest = _hash_definition(assignment)
         if digest == _hash_definition(applied) and assignment.generation == applied.generation:
             return
         if assignment.generation == applied.generation:
@@ -226,7 +235,8 @@ class AssignedTasks:
         )
 
     def _note_applied(self, local: LocalTask, assignment: Assignment, **changes: Any) -> None:
-        local.applied, local.nonce = replace(assignment, **changes), secrets.token_hex(8)
+        local.applied = replace(assignment, **changes)
+        local.nonce = secrets.token_hex(8)
         self._save()
 
     async def _set_paused(self, local: LocalTask, *, paused: bool) -> None:
@@ -304,5 +314,7 @@ class AssignedTasks:
             if assignment.paused and local.paused:  # also a task that has ended
                 report.state = "paused"
         if refusal := self.refusals.get(assignment.task):
-            report.state, report.code, report.error = "refused", "refused", refusal
+            report.state = "refused"
+            report.code = "refused"
+            report.error = refusal
         return report

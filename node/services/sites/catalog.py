@@ -81,9 +81,13 @@ class SiteTaskEntry:
     """A task with `sites`, prepared for building assignments. `sink`: None if this node lacks the sink's plugin."""
 
     def __init__(self, notice: TaskNotice, copy: TaskCopy, host: ServiceHost) -> None:
-        self.notice, self._copy = notice, copy
-        self.id, self.spec = notice.task, msgspec.json.decode(copy.spec, type=TaskSpec)
-        self.name, self.roots, self.origin = self.spec.name or self.id, copy.roots, copy.origin
+        self.notice = notice
+        self._copy = copy
+        self.id = notice.task
+        self.spec = msgspec.json.decode(copy.spec, type=TaskSpec)
+        self.name = self.spec.name or self.id
+        self.roots = copy.roots
+        self.origin = copy.origin
         self._site_spec = {key: value for key, value in msgspec.json.decode(copy.spec).items() if key not in _MAIN_KEYS}
         self.sink: AssignedSink | None = None
         with contextlib.suppress(Permanent):
@@ -155,8 +159,10 @@ class TaskCatalog:
     """`tasks`: by id. A task that cannot be fetched keeps its earlier state here."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._notices = host, host.get_shared_records(TaskNotices)
-        self._routes, self._refreshing = SlotRouter(host.core), asyncio.Lock()
+        self._host = host
+        self._notices = host.get_shared_records(TaskNotices)
+        self._routes = SlotRouter(host.core)
+        self._refreshing = asyncio.Lock()
         self.tasks: dict[str, SiteTaskEntry] = {}
         self._summary = _Summary({}, Counter(), set())
         self._hashes: dict[str, tuple[tuple[str, int, int], str]] = {}
@@ -239,7 +245,8 @@ class TaskCatalog:
         await self.refresh()
 
     async def _fetch_task(self, notice: TaskNotice) -> SiteTaskEntry | None:
-        known, task_id = self.tasks.get(notice.task), parse_task_id(notice.task)
+        known = self.tasks.get(notice.task)
+        task_id = parse_task_id(notice.task)
         if task_id is None or (known is not None and known.notice == notice):
             return known
         for node in self._routes.list_replicas(task_id.slot):
@@ -299,7 +306,8 @@ class TaskCatalog:
 
     async def announce_changes(self) -> None:
         """Announce the changes of the tasks that this node stewards. Raises Refused if it cannot save them."""
-        core, scheduler = self._host.core, self._host.core.scheduler
+        core = self._host.core
+        scheduler = self._host.core.scheduler
         ids = {TaskId(*key) for key in scheduler.site_tasks}
         scheduler.site_tasks.clear()
         ids.update(
@@ -313,7 +321,8 @@ class TaskCatalog:
             await self._host.share_records(self._notices, *notices)
 
     def _find_change(self, task: TaskId) -> TaskNotice | None:
-        known, reader = self._notices.get(str(task).encode()), self._open_task(task)
+        known = self._notices.get(str(task).encode())
+        reader = self._open_task(task)
         if reader is not None:
             ended = reader.desired.deleted or reader.live_task.effective.spec.sites is None
             state = TaskNotice(

@@ -33,7 +33,8 @@ class DeliveryRoutes:
     tag = "sites"
 
     def __init__(self, host: ServiceHost, directory: SiteDirectory) -> None:
-        self._host, self._directory = host, directory
+        self._host = host
+        self._directory = directory
         self._barred_until: dict[str, float] = {}
 
     @post(
@@ -73,14 +74,16 @@ class DeliveryRoutes:
     async def _open_session(self, site: str, task: SiteTaskEntry) -> str:
         if (wait := self._barred_until.get(site, 0) - time.monotonic()) > 0:
             raise build_refusal(429, "site-limit", f"the site {site} has sent malformed data", retry_after=wait)
-        spec, key = task.spec, JobKey(task.id, "", "receive")
+        spec = task.spec
+        key = JobKey(task.id, "", "receive")
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
         job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, site=site)
         job = ReceiveJob(task.list_earlier_specs()).to_job(job)
         return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
 
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
-        output, began = await self._host.rpc.call_local(call), time.monotonic()
+        output = await self._host.rpc.call_local(call)
+        began = time.monotonic()
         while call.wait and 0 < len(output.data) < MAX_SESSION_BYTES and not output.has_ended:
             if time.monotonic() - began > GATHER_SECONDS:
                 break

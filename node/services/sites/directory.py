@@ -88,7 +88,10 @@ def build_fenced_error(site: SiteRecord) -> Refused:
 
 class SiteDirectory:
     def __init__(self, host: ServiceHost, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._host, self._settings, self._catalog, self._sightings = host, host.settings, catalog, sightings
+        self._host = host
+        self._settings = host.settings
+        self._catalog = catalog
+        self._sightings = sightings
         self.records = host.get_shared_records(SiteRecords)
         self.usage = defaultdict[str, SiteUsage](SiteUsage)
         self._active: tuple[object, int] = (None, 0)
@@ -134,7 +137,8 @@ class SiteDirectory:
         return site
 
     def _check_limits(self, site: SiteRecord, request: web.Request) -> None:
-        usage, max_body = self.usage[site.name], self._settings.get(MAX_BODY)
+        usage = self.usage[site.name]
+        max_body = self._settings.get(MAX_BODY)
         if wait := usage.requests.take(1 / self._settings.get(REQUEST_RATE), BURST_SECONDS):
             raise build_limit_error(site, f"sends more requests than the setting {REQUEST_RATE.key} allows", wait)
         if usage.open_requests >= MAX_OPEN_REQUESTS:

@@ -48,11 +48,13 @@ from node.services.sites.sightings import Sighting, Sightings, sanitize_report
 
 MAX_ENROLL_BYTES = 1024
 MAX_DIGEST_LENGTH = 64
-REPORT_COST, REPORT_BURST = 0.05, 2.0
+REPORT_COST = 0.05
+REPORT_BURST = 2.0
 """A site may send 20 reports a second, and 40 at once."""
 REPORT_BYTES_PER_SECOND = 512 << 10
 """Reports are decoded by the node's own process, so they get far less bandwidth than deliveries."""
-START_COST, START_BURST = 5.0, 150.0
+START_COST = 5.0
+START_BURST = 150.0
 """A site may register an instance every five seconds, and 30 at once. Each is written to the disks of all members."""
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -77,8 +79,12 @@ class SiteExchange:
     tag = "sites"
 
     def __init__(self, host: ServiceHost, directory: SiteDirectory, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._host, self._directory, self._catalog, self._sightings = host, directory, catalog, sightings
-        self._records, self._started = directory.records, read_boottime()
+        self._host = host
+        self._directory = directory
+        self._catalog = catalog
+        self._sightings = sightings
+        self._records = directory.records
+        self._started = read_boottime()
         self._late: dict[str, str] = {}
         """Site -> its previous instance, if that was refused once. The request may have been under way."""
 
@@ -101,7 +107,8 @@ class SiteExchange:
 
     def _check_token(self, body: EnrollRequest) -> tuple[SiteRecord, bytes]:
         """Return the site and the verifier of its credential. Raises Refused."""
-        site, verifier = self._records.find_site(body.name), b""
+        site = self._records.find_site(body.name)
+        verifier = b""
         with contextlib.suppress(ValueError):
             verifier = bytes.fromhex(body.verifier)
         if len(verifier) != len(hash_credential("")):
@@ -138,7 +145,8 @@ class SiteExchange:
         site, _ = self._directory.identify_instance(request)
         if instance != site.instance:
             site = await self._register_instance(site, instance, body.previous, request)
-        now, assigned = time.time(), {task.id for task in self._catalog.list_tasks(site)}
+        now = time.time()
+        assigned = {task.id for task in self._catalog.list_tasks(site)}
         seen = Sighting(name=site.name, invitation=site.invitation, seen_at=now, address=request.remote or "")
         if self._catalog.is_complete(site.tenant) or all(task.task in assigned for task in body.report.tasks):
             for task in body.report.tasks:

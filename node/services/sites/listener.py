@@ -43,12 +43,17 @@ class SiteListener:
     """`url`: where sites reach this node; "" while the port is closed. `error`: why it cannot be opened."""
 
     def __init__(self, host: ServiceHost, build_app: Callable[[], web.Application]) -> None:
-        self._host, self._config, self._build_app = host, host.config.sites, build_app
-        self._sites, self._authorities = host.get_shared_records(SiteRecords), host.get_shared_records(Authorities)
+        self._host = host
+        self._config = host.config.sites
+        self._build_app = build_app
+        self._sites = host.get_shared_records(SiteRecords)
+        self._authorities = host.get_shared_records(Authorities)
         self.url = self.error = ""
         self._server: HttpServer | None = None
-        self._opening, self._is_closed = asyncio.Lock(), False
-        cert, key = self._config.tls_cert, self._config.tls_key
+        self._opening = asyncio.Lock()
+        self._is_closed = False
+        cert = self._config.tls_cert
+        key = self._config.tls_key
         self.certificate = Certificate(cert, key, "sites") if cert and key else None
         self._issued: tuple[object, ssl.SSLContext] | None = None
         self._site_hosts: tuple[object, list[str]] = (None, [])
@@ -60,10 +65,8 @@ class SiteListener:
                 try:
                     await self._start_server()
                 except OSError as error:
-                    before, self.error = (
-                        self.error,
-                        f"sites cannot connect: {error.strerror or error}; check sites.bind",
-                    )
+                    before = self.error
+                    self.error = f"sites cannot connect: {error.strerror or error}; check sites.bind"
                     if not before:
                         log.warning(self.error)
         return self.url
@@ -79,16 +82,20 @@ class SiteListener:
             context.sni_callback = self._use_issued_certificate
         server = await self._bind_port(self.certificate.context if self.certificate else context)
         await server.serve(self._build_app())
-        mesh_address, given = self._host.config.mesh.advertise, self._config.advertise
+        mesh_address = self._host.config.mesh.advertise
+        given = self._config.advertise
         mesh_host = mesh_address.host if mesh_address and not self._config.bind else None
         advertise = str(given) if given else mesh_host
-        self._server, self.error = server, ""
+        self._server = server
+        self.error = ""
         self.url = "https://" + choose_advertised_address(join_address(*server.address), advertise)
         log.info("listening for sites", url=self.url)
 
     async def _bind_port(self, context: ssl.SSLContext) -> HttpServer:
         """Bind the configured port. Otherwise prefer the one of the last start, which sites know. Raises OSError."""
-        given, mesh, path = self._config.bind, self._host.config.mesh.bind, self._host.data / PORT_FILE
+        given = self._config.bind
+        mesh = self._host.config.mesh.bind
+        path = self._host.data / PORT_FILE
         if given is not None and given.port:
             return await HttpServer.bind(given.host, given.port, tls=context)
         ports = [SITES_PORT] if given is None and mesh.port else []
@@ -147,14 +154,16 @@ def _name_host(host: str) -> x509.GeneralName:
 
 def _issue_certificate(authority: Authority, hosts: list[str], folder: Path) -> ssl.SSLContext:
     """Build a server context with a new key, and a certificate for these hosts."""
-    key, issuer = ec.generate_private_key(ec.SECP256R1()), authority.private_key
+    key = ec.generate_private_key(ec.SECP256R1())
+    issuer = authority.private_key
     certificate = (
         begin_certificate("collect-node", key.public_key(), issuer.public_key())
         .add_extension(x509.SubjectAlternativeName(map(_name_host, hosts)), critical=False)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .sign(issuer, None)
     )
-    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    form = serialization.PrivateFormat.PKCS8
     with tempfile.NamedTemporaryFile(dir=folder) as file:  # `ssl` loads keys only from files
         file.write(certificate.public_bytes(pem) + key.private_bytes(pem, form, serialization.NoEncryption()))
         file.flush()

@@ -24,9 +24,12 @@ MAX_REUSE = 3.0
 
 class SiteOverview:
     def __init__(self, host: ServiceHost, views: SiteViews, catalog: TaskCatalog) -> None:
-        self._host, self._views, self._catalog = host, views, catalog
+        self._host = host
+        self._views = views
+        self._catalog = catalog
         self._records = host.get_shared_records(SiteRecords)
-        self._sites, self._valid_until = list[Site](), -math.inf
+        self._sites = list[Site]()
+        self._valid_until = -math.inf
 
     async def _refresh(self) -> None:
         with contextlib.suppress(Refused):  # a full disk must not stop alerts, metrics and lists of tasks

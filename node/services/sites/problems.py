@@ -50,7 +50,8 @@ def _check_buffer(site: Site) -> Iterator[SiteProblem]:
 
 def _check_task(task: SiteTask, report: TaskReport, *, is_full: bool) -> Iterator[tuple[str, str]]:
     """Yield the status and the text of each problem. A paused task is not failing, but its buffer is delivered."""
-    name, backlog = task.name, report.backlog
+    name = task.name
+    backlog = report.backlog
     options = "--site SITE" + ("" if task.tenant == "default" else f" --tenant {task.tenant}")
     if backlog.blocked:
         yield "blocked", f"the delivery of {name} is blocked: {backlog.error}"

@@ -103,7 +103,9 @@ class SiteRecord(_LastingRecord, frozen=True, array_like=True, kw_only=True):
 
 
 class SiteRecords(_LastingRecords[SiteRecord]):
-    name, label, file = "sites", "sites", "sites"
+    name = "sites"
+    label = "sites"
+    file = "sites"
     record_type = SiteRecord
     max_records = MAX_SITES
 
@@ -135,7 +137,9 @@ def derive_authority(key: ClusterKey, now: float) -> Authority:
 
 
 class Authorities(_LastingRecords[Authority]):
-    name, label, file = "site-authority", "certificate authority for sites", "site-authority"
+    name = "site-authority"
+    label = "certificate authority for sites"
+    file = "site-authority"
     record_type = Authority
     max_records = 1
 
@@ -163,6 +167,8 @@ class TaskNotice(_LastingRecord, frozen=True, array_like=True):
 
 
 class TaskNotices(_LastingRecords[TaskNotice]):
-    name, label, file = "site-tasks", "tasks of sites", "site-tasks"
+    name = "site-tasks"
+    label = "tasks of sites"
+    file = "site-tasks"
     record_type = TaskNotice
     max_records = MAX_SITES

@@ -47,7 +47,8 @@ from node.spec.model import RequestBody
 from node.spec.problems import SpecProblems, find_closest_word
 from node.spec.sites import check_labels
 
-DEFAULT_LIFE, MAX_LIFE = 7 * 86_400, 366 * 86_400
+DEFAULT_LIFE = 7 * 86_400
+MAX_LIFE = 366 * 86_400
 """Seconds for which a token is valid."""
 MAX_SITES_PER_TENANT = 2000
 """Keeps the admin of one tenant from using up the sites of the mesh."""
@@ -87,8 +88,12 @@ class SiteRoutes:
     tag = "sites"
 
     def __init__(self, host: ServiceHost, views: SiteViews, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._host, self._views, self._catalog, self._sightings = host, views, catalog, sightings
-        self._records, self._authorities = host.get_shared_records(SiteRecords), host.get_shared_records(Authorities)
+        self._host = host
+        self._views = views
+        self._catalog = catalog
+        self._sightings = sightings
+        self._records = host.get_shared_records(SiteRecords)
+        self._authorities = host.get_shared_records(Authorities)
 
     @get("/v1/sites", role="viewer", scope="tenant", problems=(404, 503))
     async def list_sites(
@@ -155,7 +160,8 @@ class SiteRoutes:
             authority = derive_authority(self._host.ring.current, time.time())
             await self._host.share_records(self._authorities, authority)
         await self._sightings.refresh()
-        before, secret = self._check_addition(body, caller), secrets.token_bytes(SECRET_LENGTH)
+        before = self._check_addition(body, caller)
+        secret = secrets.token_bytes(SECRET_LENGTH)
         site = _build_record(body, caller, before, secret)
         require_confirmation(self._list_replacement_losses(before), confirmed=confirmed)
         site = replace(site, tenant_epoch=self._host.settings.get_tenant_epoch(site.tenant))
@@ -211,7 +217,8 @@ class SiteRoutes:
     ) -> Site:
         """Set or remove labels of a site. It then starts and stops tasks accordingly."""
         await self._views.refresh()
-        before, problems = self._find_record(name, caller), SpecProblems()
+        before = self._find_record(name, caller)
+        problems = SpecProblems()
         labels = {key: value for key, value in (before.labels | body.labels).items() if value is not None}
         check_labels(labels, "/labels", problems)
         if problems.items:

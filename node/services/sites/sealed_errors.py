@@ -30,13 +30,15 @@ def seal_error(output: SessionOutput, host: ServiceHost) -> SessionOutput:
     """Encrypt the error, if there is one. All errors get the same length."""
     if not output.error:
         return output
-    cipher, padded = _build_cipher(host), output.error.encode()[:MAX_TEXT].ljust(MAX_TEXT)
+    cipher = _build_cipher(host)
+    padded = output.error.encode()[:MAX_TEXT].ljust(MAX_TEXT)
     return replace(output, error=PLACEHOLDER, sealed_error=cipher.encrypt(padded).hex() if cipher else "")
 
 
 def unseal_error(backlog: Backlog, host: ServiceHost) -> None:
     """Put the text of a sealed error in the place of its placeholder."""
-    sealed, backlog.sealed_error = backlog.sealed_error, ""
+    sealed = backlog.sealed_error
+    backlog.sealed_error = ""
     if sealed and (cipher := _build_cipher(host)):
         with contextlib.suppress(Undecryptable, ValueError):
             text = cipher.decrypt(bytes.fromhex(sealed)).decode(errors="ignore").rstrip()

@@ -42,7 +42,8 @@ class SiteService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._listener = SiteListener(host, self._build_app)
-        self._catalog, self._sightings = catalog, sightings = TaskCatalog(host), Sightings(host, self._listener.open)
+        self._catalog = catalog = TaskCatalog(host)
+        self._sightings = sightings = Sightings(host, self._listener.open)
         self.directory = SiteDirectory(host, catalog, sightings)
         self.views = SiteViews(self.directory, catalog, sightings)
         self._overview = SiteOverview(host, self.views, catalog)
@@ -54,7 +55,8 @@ class SiteService(Service):
             DeliveryRoutes(host, self.directory),
             SiteRoutes(host, self.views, catalog, sightings),
         )
-        self.guards, self.response_hooks = (self.directory.admit_request,), (self.directory.finish_request,)
+        self.guards = (self.directory.admit_request,)
+        self.response_hooks = (self.directory.finish_request,)
 
     def _build_app(self) -> web.Application:
         return create_app(
@@ -103,11 +105,13 @@ class SiteService(Service):
 
     async def _follow_reports(self) -> None:
         """Open the port once the mesh has a site. Fetch reports regularly, and when the members change."""
-        last_round, members = -math.inf, None
+        last_round = -math.inf
+        members = None
         while True:
             live = self.host.core.ownership.get_live_nodes()
             if self.directory.records.by_key and (live != members or read_boottime() - last_round > REPORT_INTERVAL):
-                last_round, members = read_boottime(), live
+                last_round = read_boottime()
+                members = live
                 await self._sightings.refresh()
                 await self._sightings.save()
             await asyncio.sleep(IDLE_INTERVAL)

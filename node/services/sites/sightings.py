@@ -134,10 +134,13 @@ class Sightings:
     """`open_port`: opens this node's port for sites, and returns its URL or ""."""
 
     def __init__(self, host: ServiceHost, open_port: Callable[[], Awaitable[str]]) -> None:
-        self._host, self._open_port, self._path = host, open_port, host.data / FILE
+        self._host = host
+        self._open_port = open_port
+        self._path = host.data / FILE
         self._entries: dict[str, _Entry] = {}
         """In the order of their numbers."""
-        self._process, self._number = secrets.token_hex(8), 0
+        self._process = secrets.token_hex(8)
+        self._number = 0
         self._urls: dict[NodeId, str] = {}
         self._cursors: dict[NodeId, ReadSightings] = {}
         with contextlib.suppress(OSError, msgspec.DecodeError):  # sites and other nodes tell it again
@@ -176,12 +179,14 @@ class Sightings:
     @handles
     async def _read_sightings(self, call: ReadSightings) -> SightingPage:
         page = SightingPage(await self._open_port(), self._process, self._number, [], more=False)
-        call, size = call if call.process == self._process else ReadSightings(), 0
+        call = call if call.process == self._process else ReadSightings()
+        size = 0
         for number, is_own, sighting in self._entries.values():
             if number > call.after and (is_own or not call.own):
                 page.sightings.append(sighting)
                 if (size := size + len(msgspec.msgpack.encode(sighting))) > PAGE_BYTES:
-                    page.last, page.more = number, True
+                    page.last = number
+                    page.more = True
                     break
         return page
 
@@ -202,7 +207,8 @@ class Sightings:
                 for sighting in page.sightings:
                     self.add(sighting, is_own=False)
                 has_all = not page.more or (call.own and call.process == page.process)
-                self._urls[node], self._cursors[node] = page.url, ReadSightings(page.process, page.last, has_all)
+                self._urls[node] = page.url
+                self._cursors[node] = ReadSightings(page.process, page.last, has_all)
                 if not page.more:
                     return
 

@@ -24,7 +24,9 @@ FULL_WINDOW = 10.0
 
 class SiteViews:
     def __init__(self, directory: SiteDirectory, catalog: TaskCatalog, sightings: Sightings) -> None:
-        self._directory, self._catalog, self._sightings = directory, catalog, sightings
+        self._directory = directory
+        self._catalog = catalog
+        self._sightings = sightings
 
     async def refresh(self) -> None:
         """Fetch the latest tasks and reports from other nodes. Without sites, that sends no message."""
@@ -38,8 +40,10 @@ class SiteViews:
         return [site for site in sites if task_ids is None or site.tasks]
 
     def describe_site(self, site: SiteRecord, task_ids: Collection[str] | None = None) -> Site:
-        seen, now = self._sightings.get(site.name, site.invitation), time.time()
-        report, entries = seen.report, [] if site.revoked else self._catalog.list_tasks(site)
+        seen = self._sightings.get(site.name, site.invitation)
+        now = time.time()
+        report = seen.report
+        entries = [] if site.revoked else self._catalog.list_tasks(site)
         reports = {task.task: task for task in report.tasks}
         tasks = [
             _describe_task(site, entry, reports.get(entry.id), seen, now)
@@ -109,12 +113,16 @@ def _describe_task(
     )
     if report is None:
         return task
-    backlog, site_now = report.backlog, seen.report.at + max(0.0, now - seen.reported_at)
-    task.state, task.last_run = report.state, report.last_run or None
-    task.backlog_records, task.backlog_bytes = backlog.records, backlog.bytes
+    backlog = report.backlog
+    site_now = seen.report.at + max(0.0, now - seen.reported_at)
+    task.state = report.state
+    task.last_run = report.last_run or None
+    task.backlog_records = backlog.records
+    task.backlog_bytes = backlog.bytes
     if not backlog.records and report.lag is not None:
         task.backlog_bytes = 0  # an idle change stream always has a few checkpoints in the buffer
-    task.delivered_records, task.dead_letters = backlog.delivered_records, report.dead_letters
+    task.delivered_records = backlog.delivered_records
+    task.dead_letters = report.dead_letters
     task.error = insert_name("; ".join(filter(None, (report.error, backlog.error))), site.name) or None
     task.blocked = backlog.blocked or report.state == "refused"
     task.warnings = [*report.warnings]

@@ -22,7 +22,10 @@ from plugins.site_buffer import BUFFER_SINK
 
 class AssignedTaskCalls:
     def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits, lists: TaskLists) -> None:
-        self._host, self._replicas, self._submits, self._lists = host, replicas, submits, lists
+        self._host = host
+        self._replicas = replicas
+        self._submits = submits
+        self._lists = lists
 
     def _is_assigned(self, task: Task) -> bool:
         is_here = task.spec.get("placement", {}).get("nodes") == [self._host.core.me]
@@ -31,7 +34,8 @@ class AssignedTaskCalls:
 
     @handles
     async def _list_tasks(self, _: ListAssignedTasks) -> list[tuple[Task, ErrorEntry | None]]:
-        tasks, cursor = list[Task](), None
+        tasks = list[Task]()
+        cursor = None
         while True:
             page = await self._lists.fetch_page(TaskSelector(tenant=UPSTREAM), limit=500, cursor=cursor)
             if page.partial:

@@ -51,8 +51,11 @@ class BulkSubmit:
     def __init__(
         self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, confirmed: bool, own: str | None
     ) -> None:
-        self._tasks, self._checker = tasks, tasks.build_checker(own)
-        self._key, self._durability, self._force = key, durability, force
+        self._tasks = tasks
+        self._checker = tasks.build_checker(own)
+        self._key = key
+        self._durability = durability
+        self._force = force
         self._confirmed = confirmed
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
@@ -185,8 +188,11 @@ class BulkSubmits:
 async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
     """Yield the body's lines in groups of `GROUP_SIZE`, as they arrive; the last one may be smaller."""
     lines: list[bytes] = []
-    rest, size, count = b"", 0, 0
-    now, left = asyncio.get_running_loop().time, BATCH_TIMEOUT
+    rest = b""
+    size = 0
+    count = 0
+    now = asyncio.get_running_loop().time
+    left = BATCH_TIMEOUT
     with request.app[CONNECTIONS].track_body() as reservation:
         while True:
             since = now()

@@ -23,7 +23,8 @@ def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bo
 
 def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
     """Build the facts that give a companion this spec, and start a run unless it has a schedule."""
-    place, core = locate_companion(task.id, task.group.tenant, kind), store.core
+    place = locate_companion(task.id, task.group.tenant, kind)
+    core = store.core
     store.driver.compactor.restore_batch(place.slot, place.batch)
     if (companion := find_companion(store, task, kind, deleted=True)) is None:
         content = hashlib.blake2b(spec, digest_size=12).hexdigest()
@@ -42,7 +43,8 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
         return user_facts.build_submit_facts(
             submission, origin, tenant=task.group.tenant, key=key, now_ms=read_wall_ms()
         )
-    deleted, start = companion.desired.deleted, StartRun(name_run("run", companion, f"{place}|{key}"))
+    deleted = companion.desired.deleted
+    start = StartRun(name_run("run", companion, f"{place}|{key}"))
     commands: list[Command] = [Undelete()] * deleted
     if spec != companion.effective.raw:
         commands.append(ReplaceSpec(spec, rescheduled=True, edited=True))
@@ -55,14 +57,17 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
 
 async def update_companions(store: TaskStore, task_id: str, key: str) -> None:
     """Make the companions follow their task after it was created, changed or deleted."""
-    task, facts = store.open_possibly_deleted_task(task_id), list[FactWrite]()
-    spec, obsolete = task.effective.current, [REQUESTED, SCHEDULED] if task.desired.deleted else [SCHEDULED]
+    task = store.open_possibly_deleted_task(task_id)
+    facts = list[FactWrite]()
+    spec = task.effective.current
+    obsolete = [REQUESTED, SCHEDULED] if task.desired.deleted else [SCHEDULED]
     if not task.desired.deleted and spec.diff is not None and spec.diff.schedule is not None:
         comparison = Comparison(
             task=task_id, name=spec.name, quick=spec.diff.quick, repair=spec.diff.repair, streams=spec.diff.streams
         )
         companion = build_companion(spec, comparison, SCHEDULED)
-        facts, obsolete = build_companion_facts(store, task, SCHEDULED, companion, key), []
+        facts = build_companion_facts(store, task, SCHEDULED, companion, key)
+        obsolete = []
     for kind in obsolete:
         if (unwanted := find_companion(store, task, kind)) is not None:
             store.driver.compactor.restore_batch(unwanted.id.slot, unwanted.id.batch)

@@ -238,7 +238,10 @@ class TaskControls:
         losses: LossQueries,
     ) -> None:
         self._losses = losses
-        self._replicas, self._submits, self._lists, self._releases = replicas, submits, lists, releases
+        self._replicas = replicas
+        self._submits = submits
+        self._lists = lists
+        self._releases = releases
         self._ask = ask
 
     @post("/v1/tasks/{id}/{action:pause|resume|cancel}", name="{action}_task", body=Nothing, **_CHANGE_WITH_BODY)
@@ -250,7 +253,8 @@ class TaskControls:
         """Ask one task to {action}."""
         options = await _read_control_options(change.request, action, confirmed=confirmed)
         if site is not None:
-            task_id, options.site = await self._replicas.find_task_id(change.task), site
+            task_id = await self._replicas.find_task_id(change.task)
+            options.site = site
             await self._ask(CheckSiteRunsTask(site, str(task_id)))
         return await self._apply_change(change, action, options)
 
@@ -361,7 +365,8 @@ class TaskControls:
         self, change: _Change, action: str, options: ControlOptions, *, keep_slot: bool = False
     ) -> Reply[Task]:
         """Have a replica change the task, and tell the audit log."""
-        task_id, before = await self._replicas.find_task_id(change.task), None
+        task_id = await self._replicas.find_task_id(change.task)
+        before = None
         with contextlib.suppress(Refused):  # the change itself says what is wrong
             before = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
         if action == "resume" and before is not None and before.superseded_by:
@@ -447,7 +452,9 @@ class TaskChanger:
     def __init__(
         self, store: TaskStore, registry: Registry, list_connections: Callable[[], Mapping[str, ConnectionInfo]]
     ) -> None:
-        self._store, self._registry, self._list_connections = store, registry, list_connections
+        self._store = store
+        self._registry = registry
+        self._list_connections = list_connections
 
     @handles
     async def change_task(self, call: ControlTask) -> Task:
@@ -466,7 +473,8 @@ class TaskChanger:
         if call.if_match not in (None, reader.desired.revision):
             detail = f"the task is at revision {reader.desired.revision}, If-Match names {call.if_match}"
             raise build_refusal(412, "revision", f"{detail}; read it again and repeat the change")
-        commands, before = self._list_commands(reader, call, run_key), reader.describe_task()
+        commands = self._list_commands(reader, call, run_key)
+        before = reader.describe_task()
         if any(isinstance(command, ReplayLetters) for command in commands):
             _check_replay(reader, self._registry)
         discarded = _choose_discarded_letters(reader, call) if call.action in ("discard", "discard-some") else None
@@ -553,7 +561,8 @@ class TaskChanger:
 
     def _list_commands(self, reader: TaskReader, call: ControlTask, run_key: str) -> list[Command]:
         """List the commands that carry out the action. Raises Refused if the task's state does not allow it."""
-        options, state = call.arguments, reader.get_state()[0]
+        options = call.arguments
+        state = reader.get_state()[0]
         commands: list[Command]
         if options.reload and call.action == "run":
             return _reload_task(reader, options, run_key, self._registry)
@@ -598,7 +607,9 @@ def _command_sites(
     reader: TaskReader, call: ControlTask, run_key: str, registry: Registry, connections: Mapping[str, ConnectionInfo]
 ) -> list[Command]:
     """List the commands for the sites of a task. A run or a retry at all sites also ends a cancel. Raises Refused."""
-    options, spec, commands = call.arguments, reader.effective.current, list[Command]()
+    options = call.arguments
+    spec = reader.effective.current
+    commands = list[Command]()
     if call.action == "cancel" or spec.sites is None:
         raise build_refusal(409, "at-sites", "only run, pause, resume and retry of a task with `sites` take a site")
     command = build_site_command(call.action, options)
@@ -709,7 +720,8 @@ def _start_run(
     if (state := reader.get_state()[0]) in ("running", "pending") and not (may_queue or restarts):
         remedy = "run it again when this run has ended, or use --wait, which queues the new run"
         raise build_refusal(409, "running", f"the task is {state}; {remedy}")
-    run, commands = name_run("run", reader, run_key), list[Command]()
+    run = name_run("run", reader, run_key)
+    commands = list[Command]()
     if options.streams:
         _check_refreshed_streams(reader, options)
         start = StartRun(run, streams=tuple(options.streams))
@@ -750,7 +762,8 @@ def _restart_task(
     connections: Mapping[str, ConnectionInfo],
 ) -> list[Command]:
     """End all open runs, and start over: with the `streams`, or else with the whole task, and its new `spec` if any."""
-    task, run = reader.live_task, name_run("run", reader, run_key)
+    task = reader.live_task
+    run = name_run("run", reader, run_key)
     requests = (request for request in task.list_run_requests() if request.kind != "letters")
     ends = [
         AbandonRun(request.run)
@@ -816,7 +829,8 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
     """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
     listed = [letter for _, letter in merge.list_dead_letters(reader.facts)]
     if options.letters:
-        records, given = {letter.id: letter for letter in listed}, _index_corrections(options.letters)
+        records = {letter.id: letter for letter in listed}
+        given = _index_corrections(options.letters)
         letters = [
             {
                 "id": name,
@@ -826,7 +840,8 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
             if name in records
         ]
     else:
-        codes, ids = set(options.codes or ()), set(options.ids or ())
+        codes = set(options.codes or ())
+        ids = set(options.ids or ())
         letters = [
             {"id": letter.id, "record": letter.record}
             for letter in listed
@@ -865,7 +880,8 @@ def _require_storable_numbers(letters: object) -> None:
 
 def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
     """Return the record to replay: the given one, or the stored one with the fields of `set`. Raises Refused."""
-    record, fields = correction.get("record", stored), correction.get("set")
+    record = correction.get("record", stored)
+    fields = correction.get("set")
     if "json" in correction:
         try:
             record = msgspec.json.Decoder(float_hook=_parse_exact_float).decode(str(correction["json"]))
@@ -884,7 +900,8 @@ def _choose_discarded_letters(reader: TaskReader, call: ControlTask) -> set[str]
     """Return the ids of the dead letters to delete. Raises Refused if a selection matches none."""
     if call.action == "discard":
         return merge.collect_letter_ids(reader.facts)
-    cause, ids = call.arguments.cause, set(call.arguments.ids or ())
+    cause = call.arguments.cause
+    ids = set(call.arguments.ids or ())
     letters = explain_letters(
         letter for letter in reader.list_dead_letters() if letter.id in ids or (cause and not ids)
     )
@@ -904,7 +921,8 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
 
 def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
     canonical = options.spec
-    spec, before = decode_spec(canonical), reader.effective.spec
+    spec = decode_spec(canonical)
+    before = reader.effective.spec
     if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
         raise build_refusal(409, "identity", OTHER_IDENTITY)
     require_same_kind(before, spec)
@@ -1028,7 +1046,8 @@ def _normalize_cursor(before: Any, cursor: Any) -> Any:
     """Return the cursor in its stored form. It must be comparable with the one before."""
     if ordering.is_text_cursor(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
         return {"text": str(cursor)}
-    old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
+    old = ordering.to_sort_key(before)
+    new = ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
         detail = f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"

@@ -34,7 +34,9 @@ class LetterWrites:
     """Any replica may write dead letters, so a shard does not wait for the successor of a dead steward."""
 
     def __init__(self, host: ServiceHost, store: TaskStore) -> None:
-        self._host, self._store, self._routes = host, store, SlotRouter(host.core)
+        self._host = host
+        self._store = store
+        self._routes = SlotRouter(host.core)
 
     @handles
     async def _store_letters(self, call: StoreDeadLetters) -> None:
@@ -44,7 +46,8 @@ class LetterWrites:
 
     async def _send_to_replica(self, call: WriteDeadLetters) -> None:
         """Try one replica after the other. Raises Refused."""
-        task, reason = parse_task_id(call.job.task), "no replica of the task is alive"
+        task = parse_task_id(call.job.task)
+        reason = "no replica of the task is alive"
         assert task is not None
         for node in self._routes.list_replicas(task.slot):
             try:
@@ -58,7 +61,8 @@ class LetterWrites:
     @handles
     async def _write_letters(self, call: WriteDeadLetters) -> None:
         job = call.job
-        reader, run = self._store.open_task(job.task), job.run
+        reader = self._store.open_task(job.task)
+        run = job.run
         if call.is_late:
             run = run if run in reader.facts.runs else max(reader.facts.runs, default=run)
         elif reader.live_task.has_run_ended(run):
@@ -68,7 +72,8 @@ class LetterWrites:
         await self._write_fact(reader, run, call.letters)
 
     async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
-        (slot, batch, index), driver = reader.id, self._host.driver
+        (slot, batch, index) = reader.id
+        driver = self._host.driver
         key = make_fact_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.restore_batch(slot, batch)
         require_disks(await driver.write_facts(slot, [(batch, key, LetterList(letters))]), None)
@@ -80,7 +85,8 @@ def is_lease_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -
     The token alone is not enough. A steward uses one token for all leases of a slot, and a job continues under the next
     steward. But a larger token comes from a later steward, which may have leased the shard again.
     """
-    facts, run = reader.facts.runs.get(job.run), reader.live_run
+    facts = reader.facts.runs.get(job.run)
+    run = reader.live_run
     if facts is not None and job.shard in facts.ended and token <= facts.ended[job.shard].token:
         return True
     shard = run.find_shard(job) if run is not None and run.name == job.run else None

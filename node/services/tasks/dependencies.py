@@ -38,7 +38,9 @@ class ReadUpstream(Call[UpstreamTask], name="upstream"):
 
 class UpstreamReader:
     def __init__(self, host: ServiceHost, replicas: Replicas) -> None:
-        self._scheduler, self._replicas, self._store = host.core.scheduler, replicas, TaskStore(host)
+        self._scheduler = host.core.scheduler
+        self._replicas = replicas
+        self._store = TaskStore(host)
         self._changing = asyncio.Lock()
 
     @contextlib.asynccontextmanager
@@ -78,7 +80,8 @@ class UpstreamReader:
 
     async def _read_state(self, task: LiveTask, known: TasksByName) -> UpstreamState:
         """Read the upstream tasks. Only if they have changed, search for a cycle."""
-        after, name = task.effective.spec.after, task.group.name or ""
+        after = task.effective.spec.after
+        name = task.group.name or ""
         try:
             answers = [await self._read_named_tasks(task.tenant, other, known) for other in after]
             missing = (_describe_missing_task(other) for other in after if not known[other])
@@ -114,9 +117,11 @@ class UpstreamReader:
     @handles
     async def _answer_upstream(self, call: ReadUpstream) -> UpstreamTask:
         reader = self._store.open_task(call.id)
-        state, last_run = reader.get_state()[0], reader.get_last_run_state()
+        state = reader.get_state()[0]
+        last_run = reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
-        name, after = reader.group.name or "", reader.effective.spec.after
+        name = reader.group.name or ""
+        after = reader.effective.spec.after
         if reader.desired.superseded_by:
             return UpstreamTask(name, after, status, superseded_by=reader.desired.superseded_by)
         if reader.effective.spec.sites is not None:

@@ -98,7 +98,9 @@ class TaskDiffs:
     tag = "tasks"
 
     def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
-        self._replicas, self._store, self._registry = replicas, store, registry
+        self._replicas = replicas
+        self._store = store
+        self._registry = registry
 
     @post("/v1/tasks/{id}/diff", destroys=True, **_CHANGE)
     async def start_diff(
@@ -143,7 +145,8 @@ class TaskDiffs:
 
     @handles
     async def _start_diff(self, call: StartDiff) -> DiffResult:
-        store, comparison = self._store, call.comparison
+        store = self._store
+        comparison = call.comparison
         store.health.require_disk_room()
         task = store.open_task(comparison.task)
         self._check_comparison(task, comparison)
@@ -188,7 +191,8 @@ class TaskDiffs:
 
     @handles
     async def _read_diff(self, call: ReadDiff) -> DiffResult:
-        task, comparisons = self._store.open_task(call.id), list[tuple[TaskReader, Run]]()
+        task = self._store.open_task(call.id)
+        comparisons = list[tuple[TaskReader, Run]]()
         for kind in (REQUESTED, SCHEDULED):
             if companion := find_companion(self._store, task, kind):
                 run = _find_run(companion, call.run, kind) if call.run else companion.describe_current_run()
@@ -209,7 +213,8 @@ class TaskDiffs:
 
     @handles
     async def _describe_compared_task(self, call: DescribeComparedTask) -> ComparedTask:
-        store, key = self._store, uuid.uuid4().hex
+        store = self._store
+        key = uuid.uuid4().hex
         task = store.open_possibly_deleted_task(call.id)
         if task.desired.deleted:  # by a retention rule, for example
             await update_companions(store, call.id, key)
@@ -260,7 +265,8 @@ def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
 
 
 def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> ComparedTask:
-    generation, position = task.effective.generation, find_change_position(task.live_task)
+    generation = task.effective.generation
+    position = find_change_position(task.live_task)
     states = collect_stream_states(task.facts)
     if stream:
         states = {name: state for name, state in states.items() if name == stream}
@@ -288,7 +294,8 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
 
 
 def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:
-    comparison, has_ended = read_comparison(companion.effective.spec), run.state in TERMINAL
+    comparison = read_comparison(companion.effective.spec)
+    has_ended = run.state in TERMINAL
     shards = companion.list_shards(run.id, slice(0, None))
     streams = sum_results((_read_shard_result(shard, has_ended=has_ended) for shard in shards), keys=keys and has_ended)
     result = DiffResult(
@@ -314,7 +321,8 @@ def _read_shard_result(shard: Shard, *, has_ended: bool) -> tuple[str, Any]:
 
 def sum_results(shards: Iterable[tuple[str, Any]], *, keys: bool) -> list[StreamDiff]:
     """Add up the results of shards, which are given with their keys. None: the shard is not finished."""
-    totals, unfinished = dict[tuple[str, int], StreamDiff](), set[tuple[str, int]]()
+    totals = dict[tuple[str, int], StreamDiff]()
+    unfinished = set[tuple[str, int]]()
     for key, result in shards:
         name, part = split_shard_key(key)
         place = name, int(part.partition("-")[0])
@@ -345,7 +353,8 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
     total.examples += part.examples if keys else []
     total.losses = _add_losses([*total.losses, *part.losses])
     total.notes = [*dict.fromkeys([*total.notes, *part.notes])]
-    total.truncated, total.error = total.truncated or part.truncated, total.error or part.error
+    total.error = total.error or part.error
+    total.truncated = total.truncated or part.truncated
 
 
 def _add_losses(losses: Sequence[Loss]) -> list[Loss]:

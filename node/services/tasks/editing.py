@@ -36,7 +36,9 @@ class TaskEdits:
 
     def __init__(self, replicas: Replicas, submits: TaskSubmits, registry: Registry, losses: LossQueries) -> None:
         self._losses = losses
-        self._replicas, self._submits, self._registry = replicas, submits, registry
+        self._replicas = replicas
+        self._submits = submits
+        self._registry = registry
 
     @post(
         "/v1/tasks/{id}/plan", role="operator", scope="tenant", body=NewTask, media=(JSON, TOML),
@@ -47,7 +49,8 @@ class TaskEdits:
         task_file = decode_task(request, await read_body(request))
         current = await self._replicas.read_about(task, ReadTask)
         checked = await self._submits.check_replacement(task_file, caller.tenant)
-        before, after = msgspec.convert(current.spec, TaskSpec), decode_spec(checked.data)
+        before = msgspec.convert(current.spec, TaskSpec)
+        after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
             raise build_refusal(409, "identity", OTHER_IDENTITY)
         require_same_kind(before, after)

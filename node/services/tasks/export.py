@@ -46,7 +46,9 @@ class TaskExports:
     tag = "tasks"
 
     def __init__(self, registry: Registry, rpc: Rpc, replicas: Replicas) -> None:
-        self._registry, self._rpc, self._replicas = registry, rpc, replicas
+        self._registry = registry
+        self._rpc = rpc
+        self._replicas = replicas
 
     @get("/v1/tasks/{id}/export", answer_media=(BYTES,), **READ_TASK)
     async def read_export(
@@ -75,11 +77,14 @@ class Exporter:
     def __init__(
         self, registry: Registry, roots: FolderRoots, policy_of: Callable[[str], TenantPolicy | None] = lambda _: None
     ) -> None:
-        self._registry, self._roots, self._policy_of = registry, roots, policy_of
+        self._registry = registry
+        self._roots = roots
+        self._policy_of = policy_of
 
     @handles
     async def read_piece(self, call: ReadExportPiece) -> ExportPiece:
-        roots, tenant = self._roots, call.tenant
+        roots = self._roots
+        tenant = call.tenant
         if tenant:
             roots = build_tenant_roots(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:

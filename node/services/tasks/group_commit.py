@@ -69,7 +69,8 @@ class GroupCommit:
         """Return the key of this task and its part of the response. A refusal of the batch is raised to all members."""
         group = self._open.get(terms)
         if group is None or len(group.specs) == MAX_GROUP_SIZE:
-            key, specs = f"group-{uuid.uuid4().hex}", list[bytes]()
+            key = f"group-{uuid.uuid4().hex}"
+            specs = list[bytes]()
             group = self._open[terms] = _Group(key, specs, asyncio.create_task(self._write_group(terms, key, specs)))
         index = len(group.specs)
         group.specs.append(spec)

@@ -70,7 +70,8 @@ class NearestRegions:
     """The region nearest to each target, as last measured. `run` measures the targets that were asked for."""
 
     def __init__(self, core: Core, rpc: Rpc) -> None:
-        self._core, self._rpc = core, rpc
+        self._core = core
+        self._rpc = rpc
         self._known: dict[HostPort, tuple[str, float]] = {}
         """The region, and until when it is valid. The oldest entries come first."""
         self._due: asyncio.Queue[HostPort] = asyncio.Queue()
@@ -97,7 +98,8 @@ class NearestRegions:
 
     async def _measure_regions(self, target: HostPort) -> str:
         """Ask one ready node of each region, all at once."""
-        ownership, own = self._core.ownership, self._core.config.region
+        ownership = self._core.ownership
+        own = self._core.config.region
         probes = {own: self._core.me}
         for node in sorted(ownership.get_live_nodes()):
             if ownership.is_node_ready(node):
@@ -108,7 +110,9 @@ class NearestRegions:
 
 class HomeRegions:
     def __init__(self, core: Core, replicas: Replicas, nearest: NearestRegions) -> None:
-        self.core, self._replicas, self._nearest = core, replicas, nearest
+        self.core = core
+        self._replicas = replicas
+        self._nearest = nearest
 
     async def choose_region(self, specs: Sequence[CheckedSpec], *, tied: bool = False) -> str:
         """Apply the rules of this module. `tied`: the tasks need folders of this machine."""
@@ -117,7 +121,8 @@ class HomeRegions:
             return pin
         if not self._replicas.routes.list_other_regions():
             return own
-        name, tenant = specs[0].name, specs[0].tenant
+        name = specs[0].name
+        tenant = specs[0].tenant
         if name is not None:
             with contextlib.suppress(Refused):
                 if "." in name:

@@ -60,7 +60,8 @@ def group_letters(letters: Iterable[DeadLetterItem]) -> list[DeadLetterGroup]:
 
 
 def _build_group(letters: list[DeadLetterItem]) -> DeadLetterGroup:
-    first, times = letters[0], sorted(letter.at for letter in letters)
+    first = letters[0]
+    times = sorted(letter.at for letter in letters)
     return DeadLetterGroup(
         cause=first.cause, stream=first.stream, column=first.column, step=first.step, code=first.code,
         reason=_ROW_DETAIL.sub("", first.reason), count=len(letters), first_at=times[0], last_at=times[-1],

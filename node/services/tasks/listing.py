@@ -44,7 +44,8 @@ MAX_SORTED_TASKS = 2000
 """Maximum tasks that one node reads for sorting: about a third of a second's work."""
 MAX_EXAMINED_TASKS = 5000
 """Maximum tasks that one node examines to find them. Most may not match."""
-MAX_COMPARED_NAMES, MAX_EXAMINED_NAMES = 200, 5000
+MAX_COMPARED_NAMES = 200
+MAX_EXAMINED_NAMES = 5000
 """A node ends its search for a mistyped name after this many similar tasks, or this many tasks in all."""
 ITEMS_PER_YIELD = 200
 """Tasks or batches in one turn of the loop, 8 ms at most."""
@@ -127,7 +128,9 @@ class TaskLists:
     tag = "tasks"
 
     def __init__(self, host: ServiceHost, replicas: Replicas) -> None:
-        self._core, self._rpc, self._replicas = host.core, host.rpc, replicas
+        self._core = host.core
+        self._rpc = host.rpc
+        self._replicas = replicas
 
     @get(
         "/v1/tasks",
@@ -249,7 +252,8 @@ class SlotSearch:
     """Finds tasks in the slots that this node holds."""
 
     def __init__(self, core: Core, compactor: Compactor) -> None:
-        self.core, self.compactor = core, compactor
+        self.core = core
+        self.compactor = compactor
 
     @handles
     async def list_by_id(self, call: ListTasks) -> list[Task]:
@@ -265,13 +269,16 @@ class SlotSearch:
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[Task | None]:
         """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
-        states, tenant, name = frozenset(search.state), search.tenant, search.name
+        states = frozenset(search.state)
+        tenant = search.tenant
+        name = search.name
         for slot in sorted(search.slots):
             if slot < after[0]:
                 continue
             for batch, outline in self._list_batches(slot):
                 yield None
-                ledger, row = self.core.replicator.ensure_ledger(slot), outline
+                ledger = self.core.replicator.ensure_ledger(slot)
+                row = outline
                 if row is None and batch not in ledger.batches:
                     rows = self.compactor.batches.list_row_headers(slot)
                     if (row := next((header for header in rows if header.batch == batch), None)) is None:
@@ -304,8 +311,10 @@ class SlotSearch:
     def _iter_batch_tasks(
         self, ledger: Ledger, batch: str, search: TaskSearch[Any], after: tuple[int, str, int]
     ) -> Iterable[Task | None]:
-        slot, entry = ledger.slot, ledger.batches[batch]
-        states, last_run = frozenset(search.state), search.last_run
+        slot = ledger.slot
+        entry = ledger.batches[batch]
+        states = frozenset(search.state)
+        last_run = search.last_run
         candidates = self._select_candidate_tasks(slot, batch, entry, states)
         if search.dead_letters:
             candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
@@ -353,7 +362,9 @@ class SlotSearch:
 
     @handles
     async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
-        prefix, tenant, matches = call.prefix, call.tenant, []
+        prefix = call.prefix
+        tenant = call.tenant
+        matches = []
         for slot in call.slots:
             stem = f"{format_slot(slot)}-"
             if not (stem.startswith(prefix) or prefix.startswith(stem)):

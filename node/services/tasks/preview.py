@@ -52,7 +52,9 @@ class TaskPreviews:
     tag = "tasks"
 
     def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits) -> None:
-        self._host, self._replicas, self._submits = host, replicas, submits
+        self._host = host
+        self._replicas = replicas
+        self._submits = submits
         self._running = Counter[str]()
 
     @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), destroys=False, **TASK_FILE)
@@ -103,7 +105,8 @@ class TaskPreviews:
 
     def _add_placement(self, plan: SubmitPlan, checked: CheckedSpec) -> None:
         """Add the nodes, the number of shards and the limits. The source is not contacted."""
-        spec, facts = checked.spec, self._host.node_facts
+        spec = checked.spec
+        facts = self._host.node_facts
         eligible, reasons = self._list_eligible_nodes(checked)
         plan.nodes = sorted(facts[node].name for node in eligible)
         if not eligible:
@@ -146,7 +149,8 @@ class TaskPreviews:
         Queues are not read. It is refused as a submit would be, and with 422 if the source fails.
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
-        first, quotas = specs[0], self._host.quotas
+        first = specs[0]
+        quotas = self._host.quotas
         if first.spec.sites is not None:
             raise build_site_refusal("read its source", "remove `sites` from the file, and try it at one of the sites")
         record_change(request, None, {"source": first.spec.source})
@@ -177,7 +181,9 @@ class TaskPreviews:
 
     def _list_eligible_nodes(self, checked: CheckedSpec) -> tuple[list[NodeId], list[str]]:
         """List the nodes that could run the task, this one first, and why each of the others could not."""
-        core, eligible, reasons = self._host.core, [], []
+        core = self._host.core
+        eligible = []
+        reasons = []
         explained = core.steward.leasing.explain_node_eligibility(self._derive_needs(checked))
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
             if (facts := core.steward.leasing.node_facts.get(node)) is not None:

@@ -149,7 +149,10 @@ class TaskReads:
     tag = "tasks"
 
     def __init__(self, host: ServiceHost, replicas: Replicas, store: TaskStore, roots: TaskRoots) -> None:
-        self._host, self._replicas, self._store, self._roots = host, replicas, store, roots
+        self._host = host
+        self._replicas = replicas
+        self._store = store
+        self._roots = roots
 
     @get("/v1/tasks/{id}", answers={200: Task}, **READ_TASK)
     async def read_task(
@@ -212,8 +215,10 @@ class TaskReads:
         timeline = await self._replicas.read_about(task, ReadTimeline)
         if not full:
             return timeline
-        about, errors = await self.fetch_task(task), await self._replicas.read_about(task, ReadErrors)
-        lines, warnings = list[LogEntry](), list(about.warnings)
+        about = await self.fetch_task(task)
+        errors = await self._replicas.read_about(task, ReadErrors)
+        lines = list[LogEntry]()
+        warnings = list(about.warnings)
         for name, answer in await self._host.collect_outcomes(ReadNodeLog(about.id), within=CALL_TIMEOUT):
             if isinstance(answer, Exception):
                 warnings.append(f"node {name} does not answer, so the lines that it has logged are missing")
@@ -352,7 +357,8 @@ class TaskReads:
 
     @handles
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
-        reader, leasing = self._store.open_task(call.id), self._host.core.steward.leasing
+        reader = self._store.open_task(call.id)
+        leasing = self._host.core.steward.leasing
         nodes = [
             NodeEligibility(node, leasing.node_facts[node].name, not reasons, reasons)
             for node, reasons in leasing.explain_node_eligibility(reader.live_task.needs).items()
@@ -368,7 +374,8 @@ class TaskReads:
 
 def explain_task(placement: TaskPlacement) -> TaskExplanation:
     """List the reasons why a task does or does not progress, the most important first."""
-    task, errors = placement.task, placement.errors
+    task = placement.task
+    errors = placement.errors
     other_causes = summarize_errors(error for error in errors if error.reason not in (task.reason or ""))
     reasons = [*_explain_state(task), *other_causes[:3]]
     names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
@@ -390,7 +397,8 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
 
 
 def _explain_state(task: Task) -> list[str]:
-    state, reason = task.state, task.reason
+    state = task.state
+    reason = task.reason
     if state == "scheduled":
         if reason and reason.startswith(NO_NODE) and task.next_run_at:
             return [reason, f"its next run is due at {task.next_run_at}"]

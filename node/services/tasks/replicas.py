@@ -95,7 +95,9 @@ class Replicas:
     """
 
     def __init__(self, core: Core, rpc: Rpc, health: NodeHealth) -> None:
-        self._core, self._rpc, self._health = core, rpc, health
+        self._core = core
+        self._rpc = rpc
+        self._health = health
         self.routes = SlotRouter(core)
 
     async def read(self, slot: int, call: Call[R], *, home_only: bool = False) -> R:
@@ -115,7 +117,8 @@ class Replicas:
 
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
-        nodes, me = self.routes.list_replicas(slot), self._core.me
+        nodes = self.routes.list_replicas(slot)
+        me = self._core.me
         if me in self._core.ownership.placement.get_replicas(slot):
             nodes = [me, *(node for node in nodes if node != me)]
         misses: list[NoAnswer | Refused] = []

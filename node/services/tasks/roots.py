@@ -24,7 +24,9 @@ _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
 
 class TaskRoots:
     def __init__(self, core: Core, registry: Registry, health: NodeHealth) -> None:
-        self._core, self._registry, self._health = core, registry, health
+        self._core = core
+        self._registry = registry
+        self._health = health
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
@@ -64,7 +66,8 @@ class TaskRoots:
     def _is_root_missing_on_peer(self, name: str) -> bool:
         """Check whether a live node lacks this folder of this node."""
         shared, fingerprint = self._health.roots.get(name, (True, ""))
-        facts, live = self._core.steward.leasing.node_facts, self._core.ownership.get_live_nodes()
+        facts = self._core.steward.leasing.node_facts
+        live = self._core.ownership.get_live_nodes()
         views = (facts[node].roots.get(name, (False, ""))[1] for node in live if node in facts)
         return not shared and any(view != fingerprint for view in views)
 

@@ -62,11 +62,13 @@ class TaskService(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        replicas, store = Replicas(host.core, host.rpc, host.health), TaskStore(host)
+        replicas = Replicas(host.core, host.rpc, host.health)
+        store = TaskStore(host)
         roots = TaskRoots(host.core, host.registry, host.health)
         self._nearest = NearestRegions(host.core, host.rpc)
         self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), roots)
-        self.reads, self.lists = TaskReads(host, replicas, store, roots), TaskLists(host, replicas)
+        self.reads = TaskReads(host, replicas, store, roots)
+        self.lists = TaskLists(host, replicas)
         releases = SourceReleases(host)
         inspections = CopyInspections(host)
         losses = LossQueries(replicas, inspections)
@@ -131,7 +133,8 @@ def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) 
         for state in TASK_STATES:
             yield Metric("collect_tasks", "gauge", "Tasks by state.", tasks[tenant, state], {**labels, "state": state})
         for state in sorted(TERMINAL):
-            count, about = counters.runs[tenant, state], "Runs that have ended, by final state."
+            count = counters.runs[tenant, state]
+            about = "Runs that have ended, by final state."
             yield Metric("collect_runs_total", "counter", about, count, {**labels, "state": state})
         for kind, about in RECORDS.items():
             yield Metric(f"collect_records_{kind}_total", "counter", about, counters.records[kind][tenant], labels)

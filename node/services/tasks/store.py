@@ -17,7 +17,9 @@ from state.commands import Command, Delete
 
 class TaskStore:
     def __init__(self, host: ServiceHost) -> None:
-        self.core, self.driver, self.health = host.core, host.driver, host.health
+        self.core = host.core
+        self.driver = host.driver
+        self.health = host.health
         self._settings = host.settings
 
     def open_task(self, task_id: str) -> TaskReader:
@@ -69,7 +71,8 @@ class TaskStore:
 
     def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactWrite]:
         """Build the facts for the commands of one request. `key`: its Idempotency-Key."""
-        ledger, writer = self.core.replicator.ensure_ledger(task.slot), self.core.writer
+        ledger = self.core.replicator.ensure_ledger(task.slot)
+        writer = self.core.writer
         return [
             user_facts.build_command_fact(
                 ledger, task.batch, [task.group_index], command, writer=writer, key=key, now_ms=read_wall_ms()

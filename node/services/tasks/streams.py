@@ -44,7 +44,9 @@ class TaskStreams:
     tag = "tasks"
 
     def __init__(self, replicas: Replicas, store: TaskStore, registry: Registry) -> None:
-        self._replicas, self._store, self._registry = replicas, store, registry
+        self._replicas = replicas
+        self._store = store
+        self._registry = registry
 
     @get("/v1/tasks/{id}/streams", **READ_TASK)
     async def read_streams(self, task: PathTask) -> list[StreamDetail]:
@@ -83,7 +85,8 @@ def _list_statuses(reader: TaskReader, task: Task) -> list[StreamStatus]:
 
 def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
     facts = reader.facts.runs.get(run.id)
-    fact, plan = facts and merge.pick_run_fact(facts.facts), facts and merge.pick_plan(facts)
+    fact = facts and merge.pick_run_fact(facts.facts)
+    plan = facts and merge.pick_plan(facts)
     load = (fact and fact.origin) or run.id
     if not (facts and plan and any(stream.name for stream in plan.streams)):
         is_published = fact.published if fact else run.state == "succeeded"
@@ -97,7 +100,8 @@ def _split_run(reader: TaskReader, run: Run) -> Iterator[tuple[str, StreamRun]]:
         name = split_shard_key(key)[0]
         totals[name] = totals[name].add(shard.totals)
     for stream in plan.streams:
-        publish, total = facts.ended.get(make_publish_key(stream.name)), totals[stream.name]
+        publish = facts.ended.get(make_publish_key(stream.name))
+        total = totals[stream.name]
         is_published = publish is not None and publish.state == "succeeded"
         yield stream.name, StreamRun(run, load, stream.generation, is_published, total.written, [*total.schema_changes])
 
@@ -122,7 +126,8 @@ def _describe_stream(reader: TaskReader, status: StreamStatus, runs: list[Stream
     detail.rows = sum(
         {summary.load: summary.written for summary in published if summary.run.id >= first.run.id}.values()
     )
-    detail.rows_since, detail.copied_at = first.run.started_at, last.run.started_at
+    detail.rows_since = first.run.started_at
+    detail.copied_at = last.run.started_at
     return detail
 
 

@@ -108,7 +108,10 @@ class TaskSubmits:
     tag = "tasks"
 
     def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
-        self._host, self._replicas, self._home_regions, self.roots = host, replicas, home_regions, roots
+        self._host = host
+        self._replicas = replicas
+        self._home_regions = home_regions
+        self.roots = roots
         self.upstream = UpstreamReader(host, replicas)
         self._groups = GroupCommit(self._write_group)
         self._spec_cache: SpecCache | None = None
@@ -171,7 +174,8 @@ class TaskSubmits:
         self, request: web.Request, body: bytes, own_tenant: str | None
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
-        checker, is_json = self.build_checker(own_tenant), request.content_type != TOML
+        checker = self.build_checker(own_tenant)
+        is_json = request.content_type != TOML
         if is_json and self._spec_cache and (checked := checker.check_against_cache(self._spec_cache, body)):
             return [checked], False
         task_file = decode_task(request, body)
@@ -220,7 +224,8 @@ class TaskSubmits:
     async def _create_tasks(
         self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
-        tenant, canonical = specs[0].tenant, await self.admit_tasks(specs)
+        tenant = specs[0].tenant
+        canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
         roots = self.roots.find_used_roots(specs)
@@ -334,7 +339,10 @@ class TaskCreator:
     @handles
     async def create_tasks(self, call: CreateTasks) -> StoredTasks:
         self._store.health.require_disk_room()
-        slot, facts, new, revived = call.submissions[0].slot, list[FactWrite](), list[Submission](), False
+        slot = call.submissions[0].slot
+        facts = list[FactWrite]()
+        new = list[Submission]()
+        revived = False
         for submission in call.submissions:
             self._store.driver.compactor.restore_batch(slot, submission.batch)
             ledger = self._core.replicator.ensure_ledger(slot)
@@ -401,7 +409,8 @@ class TaskCreator:
         """Raise Refused if the name would stand both for one task and for the tasks of its `sinks`."""
         if submission.name is None:
             return
-        slot, (name, several, _) = submission.slot, submission.name.partition(".")
+        slot = submission.slot
+        (name, several, _) = submission.name.partition(".")
         if several:
             self._store.driver.compactor.restore_batch(slot, derive_batch_name(hash_task_name(tenant, name)))
         prefix = f"{name}."
@@ -415,7 +424,8 @@ class TaskCreator:
 
     def _plan_resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
         """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
-        key, force = call.key, call.force
+        key = call.key
+        force = call.force
         if submission.name is None:
             if entry.content != submission.content:
                 raise _refuse_conflict(submission)
@@ -423,7 +433,8 @@ class TaskCreator:
         reader = self._open_first_task(submission.slot, submission.batch)
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
-        submitted, deleted = decode_spec(submission.specs[0]), reader.desired.deleted
+        submitted = decode_spec(submission.specs[0])
+        deleted = reader.desired.deleted
         if not deleted and strip_range(spec) != strip_range(submitted):
             raise _build_other_spec_error(submission, spec, submitted)
         if repeated and deleted:

@@ -91,7 +91,8 @@ def _describe_change(before: Any, after: Any) -> str:
 
 def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
     """List handovers. Each shows in the first run that the new steward has worked on."""
-    last, members = None, reader.core.ownership.members
+    last = None
+    members = reader.core.ownership.members
     for name, run in sorted(reader.facts.runs.items()):
         for fact in sorted(run.facts.values(), key=lambda fact: fact.token):
             node = NodeId(fact.token[1])

@@ -58,7 +58,10 @@ class HistoryTransfer:
     tag = "backup"
 
     def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits) -> None:
-        self._host, self._core, self._replicas, self._submits = host, host.core, replicas, submits
+        self._host = host
+        self._core = host.core
+        self._replicas = replicas
+        self._submits = submits
 
     @get("/v1/tasks/{id}/history", role="admin", problems=(404, 409, 503))
     async def read_task_history(self, task: PathTask) -> TaskHistory:
@@ -92,7 +95,8 @@ class HistoryTransfer:
             )
         data = base64.b64decode(given.facts)
         history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
-        entry, roots = history.group, self._host.health.roots
+        entry = history.group
+        roots = self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
         named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
@@ -141,8 +145,10 @@ class HistoryTransfer:
     @handles
     async def _write_history(self, call: ImportTask) -> ImportOutcome:
         self._host.health.require_disk_room()
-        slot, batch = call.slot, call.batch
-        history, known = TaskGroupHistory(slot, batch, decompress_facts(call.facts)), self._load_history(slot, batch)
+        slot = call.slot
+        batch = call.batch
+        history = TaskGroupHistory(slot, batch, decompress_facts(call.facts))
+        known = self._load_history(slot, batch)
         if known is not None and (known.count_tasks() or known.group.count > 1 or not known.has_same_submit(history)):
             return "exists" if known.is_superset(history) else "differs"
         if not call.plan:
@@ -163,7 +169,8 @@ class HistoryTransfer:
         )
         if deleted is not None:
             task = history.build_task()
-            cancelled_at, request = task.desired.cancelled_at, task.find_next_request()
+            cancelled_at = task.desired.cancelled_at
+            request = task.find_next_request()
             history.ledger.restore_batch(deleted.ledger.iter_facts())
             self._add_command(history, [0], Undelete(cancelled_at, paused=bool(paused)))
             if request is not None and not task.is_cancelled(request):

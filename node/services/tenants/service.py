@@ -46,7 +46,8 @@ async def _read_policy_table(request: web.Request) -> dict[str, Any]:
 
 
 def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
-    problems, known = SpecProblems(), TenantPolicy.__struct_fields__
+    problems = SpecProblems()
+    known = TenantPolicy.__struct_fields__
     table = {key: value for key, value in given.items() if value is not None or key not in known}
     policy = TENANTS.parse_value(name, table, problems)
     for item in problems.items:
@@ -80,7 +81,8 @@ class TenantService(Service):
         return self._deletions.blocked.values()
 
     def _apply_settings(self) -> None:
-        host, known = self.host, self.host.settings.get_all_values(TENANTS)
+        host = self.host
+        known = self.host.settings.get_all_values(TENANTS)
         tenants = {name: policy for name, policy in known.items() if re.match(str(NAME.pattern), name)}
         self._deletions.apply_epochs()
         for name in self._deletions.blocked:
@@ -205,7 +207,8 @@ class TenantService(Service):
     @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503), destroys=False)
     async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
         """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
-        table, before = await _read_policy_table(request), self.get_policy(tenant)
+        table = await _read_policy_table(request)
+        before = self.get_policy(tenant)
         changed = await self._store_policy(tenant, msgspec.to_builtins(before) | table, caller.name)
         record_change(request, before, changed.policy)
         return changed

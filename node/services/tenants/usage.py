@@ -34,7 +34,9 @@ class DailyCounts:
 
     def __init__(self, path: Path, get_epoch: Callable[[str], int] = lambda _: 0) -> None:
         self._get_epoch = get_epoch
-        self._path, self._day, self._counts = path, 0, CountsByTenant()
+        self._path = path
+        self._day = 0
+        self._counts = CountsByTenant()
         self._changed = False
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the counts then start at 0
             _, self._day, self._counts = msgspec.json.decode(path.read_bytes(), type=tuple[int, int, CountsByTenant])
@@ -42,7 +44,8 @@ class DailyCounts:
     def roll_day(self) -> int:
         """Return today as days since 1970, and drop the counts of an earlier day."""
         if (day := int(time.time() // DAY)) != self._day:
-            self._day, self._counts = day, {}
+            self._day = day
+            self._counts = {}
         return day
 
     def get_counts(self, tenant: str, quota: str) -> dict[str, int]:
@@ -51,7 +54,8 @@ class DailyCounts:
 
     def raise_count(self, tenant: str, quota: str, node: str, count: int) -> None:
         if count > self.get_counts(tenant, quota).get(node, 0):
-            self.get_counts(tenant, quota)[node], self._changed = count, True
+            self.get_counts(tenant, quota)[node] = count
+            self._changed = True
 
     async def save(self) -> None:
         if self._changed:
@@ -100,7 +104,9 @@ class UsageTracker:
     """`answers`: the last answer of each live node."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._quotas, self._scheduler = host, host.quotas, host.core.scheduler
+        self._host = host
+        self._quotas = host.quotas
+        self._scheduler = host.core.scheduler
         self.daily = DailyCounts(host.data / "tenants.daily", host.settings.get_tenant_epoch)
         self.answers: dict[NodeId, NodeUse] = {}
         self._counted = Counter[tuple[str, str]]()
@@ -153,10 +159,12 @@ class UsageTracker:
     def count_daily_usage(self) -> None:
         """Add what was read since the last call."""
         self.daily.roll_day()
-        counters, me = self._host.run_counters, self._scheduler.me
+        counters = self._host.run_counters
+        me = self._scheduler.me
         for quota, totals in zip(DAILY_QUOTAS, (counters.records["read"], counters.read_bytes), strict=True):
             for tenant, total in totals.items():
-                more, self._counted[tenant, quota] = total - self._counted[tenant, quota], total
+                more = total - self._counted[tenant, quota]
+                self._counted[tenant, quota] = total
                 if tenant in self._quotas.tenants:
                     self.daily.raise_count(tenant, quota, me, self.daily.get_counts(tenant, quota).get(me, 0) + more)
 
@@ -187,7 +195,8 @@ class UsageTracker:
     def _record_response(self, node: NodeId, answer: NodeUse) -> None:
         get_epoch = self._host.settings.get_tenant_epoch
         answer.tenants = {tenant: use for tenant, use in answer.tenants.items() if use.epoch == get_epoch(tenant)}
-        before, self.answers[node] = self.answers.get(node, answer), answer
+        before = self.answers.get(node, answer)
+        self.answers[node] = answer
         for tenant, use in answer.tenants.items():
             if node != self._scheduler.me:
                 self._quotas.charge_submit_rate(tenant, max(0, use.submitted - before.get_use(tenant).submitted))
@@ -207,7 +216,8 @@ class UsageTracker:
 
     def _update_share(self, tenant: str, quota: int) -> None:
         nodes = sorted(self.answers)
-        uses, me = [self.answers[node].get_use(tenant) for node in nodes], nodes.index(self._scheduler.me)
+        uses = [self.answers[node].get_use(tenant) for node in nodes]
+        me = nodes.index(self._scheduler.me)
         turn = int(time.time() // ROTATION_INTERVAL)
         share = divide_quota(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[me]
         left = quota - sum(max(use.portion, use.running) for index, use in enumerate(uses) if index != me)

@@ -86,7 +86,9 @@ class ArchiveCheck:
     def __init__(
         self, core: Core, driver: CoreDriver, ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]]
     ) -> None:
-        self._core, self._driver, self._ask = core, driver, ask
+        self._core = core
+        self._driver = driver
+        self._ask = ask
         self._repairing: set[tuple[int, str]] = set()
 
     @handles
@@ -97,7 +99,8 @@ class ArchiveCheck:
 
     @handles
     async def list_batches(self, call: ListBatches) -> dict[int, SlotBatches]:
-        compactor, batches = self._driver.compactor, dict[int, SlotBatches]()
+        compactor = self._driver.compactor
+        batches = dict[int, SlotBatches]()
         since = read_wall_ms() - int((compactor.policy.retention - RETENTION_MARGIN) * 1000)
         for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
@@ -114,7 +117,8 @@ class ArchiveCheck:
 
     @handles
     async def read_row(self, call: ReadArchivedRow) -> bytes | None:
-        slot, batch = call.slot, call.batch
+        slot = call.slot
+        batch = call.batch
         ledger = self._core.replicator.ledgers.get(slot)
         folded = ledger is not None and batch in ledger.batches and self._try_compact_slot(slot)
         try:
@@ -128,7 +132,8 @@ class ArchiveCheck:
 
     @handles
     async def repair_row(self, call: RepairRow) -> RowRepair:
-        slot, batch = call.slot, call.batch
+        slot = call.slot
+        batch = call.batch
         mended = slot >= 0 and (
             self._try_compact_slot(slot)
             if batch == SNAPSHOT_NAME
@@ -154,7 +159,8 @@ class ArchiveCheck:
             self._repairing.discard((slot, batch))
 
     def _try_compact_slot(self, slot: int) -> bool:
-        compactor, ledger = self._driver.compactor, self._core.replicator.ledgers.get(slot)
+        compactor = self._driver.compactor
+        ledger = self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return False
         compactor.compact_slot(slot)

@@ -92,7 +92,8 @@ def report_log_damage(
     """Return the findings in one log file. `bad_ranges`: bytes that fail their check. `damaged`: unreadable
     envelopes.
     """
-    repaired, remedy = bool(repair_result), _suggest_repair(NOT_REPLACED_REMEDY, mended=repair_result)
+    repaired = bool(repair_result)
+    remedy = _suggest_repair(NOT_REPLACED_REMEDY, mended=repair_result)
     report = partial(Finding, kind="log", node=node, repaired=repaired, remedy=remedy)
     return [
         report(file=path, offset=offset, what=f"bytes {offset} to {end} are damaged")
@@ -114,7 +115,8 @@ def report_archive_damage(
     node: str, file: str, slot: int, batch: str, why: str, *, repair_result: bool | None
 ) -> Finding:
     """Report damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
-    repaired, remedy = bool(repair_result), _suggest_repair(REMEDY, mended=repair_result)
+    repaired = bool(repair_result)
+    remedy = _suggest_repair(REMEDY, mended=repair_result)
     if slot < 0:
         return Finding(kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY)
     where = format_slot(slot, DEFAULT_REGION)
@@ -125,7 +127,8 @@ def report_archive_damage(
 
 def report_lost_batch(node: str, slot: int, batch: str, other: str, *, repair_result: bool | None) -> Finding:
     """Report that a node has lost an archived batch that another node has."""
-    where, remedy = format_slot(slot, DEFAULT_REGION), "" if repair_result else "collect cluster verify --repair"
+    where = format_slot(slot, DEFAULT_REGION)
+    remedy = "" if repair_result else "collect cluster verify --repair"
     what = f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them"
     return Finding(kind="archive", node=node, slot=where, what=what, repaired=bool(repair_result), remedy=remedy)
 

@@ -104,7 +104,8 @@ class LogCheck:
         return self._driver.list_log_gaps()
 
     def _check_envelopes(self, entries: list[EnvelopeLocation]) -> tuple[int, list[DamagedEnvelope]]:
-        size, damaged = 0, []
+        size = 0
+        damaged = []
         for number, (slot, author, seq, location) in enumerate(entries, 1):
             length, why = self._check_envelope(slot, author, seq, location)
             size += length
@@ -149,7 +150,9 @@ class Mender:
 
     @handles
     async def repair_file(self, call: RepairLogFile) -> LogRepair:
-        number, folded, gone = call.file, 0, False
+        number = call.file
+        folded = 0
+        gone = False
         async with self._busy:
             for attempt in range(MAX_REPAIR_ATTEMPTS):
                 await asyncio.sleep(REPAIR_RETRY_DELAY if attempt else 0)

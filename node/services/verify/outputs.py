@@ -74,7 +74,8 @@ class ListOutputs(Call[OutputPage], name="verify-tasks"):
 
 class FolderCheck:
     def __init__(self, registry: Registry, roots: FolderRoots) -> None:
-        self._registry, self._roots = registry, roots
+        self._registry = registry
+        self._roots = roots
 
     @handles
     async def _check_folder(self, call: CheckFolder) -> FolderReport:
@@ -100,7 +101,9 @@ _DISCARDS = b'"sink":[{"plugin":"discard"}]'
 
 class SlotInspector:
     def __init__(self, core: Core, driver: CoreDriver, registry: Registry) -> None:
-        self._core, self._driver, self._registry = core, driver, registry
+        self._core = core
+        self._driver = driver
+        self._registry = registry
 
     @handles
     async def _hash_slots(self, call: HashSlots) -> dict[int, SlotHashes]:
@@ -125,7 +128,8 @@ class SlotInspector:
         for ledger, name in self._list_batches(call.slots, call.after):
             for start in sorted(ledger.batches[name].parts):
                 for index, spec in enumerate(ledger.get_part_specs(name, start), start):
-                    seen, position = seen + 1, (ledger.slot, name, index)
+                    seen = seen + 1
+                    position = (ledger.slot, name, index)
                     if seen % SPECS_PER_YIELD == 0:
                         await asyncio.sleep(0)
                     if position <= call.after or (reader := self._open_task(ledger, name, index, spec)) is None:
@@ -170,7 +174,9 @@ class SlotInspector:
         return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.group.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
-        spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry
+        spec = reader.effective.spec
+        state = reader.get_state()[0]
+        registry = self._registry
         if (
             state in ACTIVE_STATES
             or _has_history(registry, reader)
@@ -204,7 +210,8 @@ class SlotInspector:
 
     def _find_reaching_nodes(self, reader: TaskReader) -> list[NodeId]:
         """Return the live nodes that can reach the task's folders, this one first."""
-        live, needs = self._core.ownership.get_live_nodes(), reader.live_task.needs
+        live = self._core.ownership.get_live_nodes()
+        needs = reader.live_task.needs
         leasing = self._core.steward.leasing
         sinks = leasing.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
         eligible = [
@@ -217,7 +224,8 @@ class SlotInspector:
 
 def _list_stream_sinks(registry: Registry, reader: TaskReader) -> Iterator[tuple[str, PluginTable]]:
     """Yield the name and the sinks of each stream that is published. The name is "" if the task has only one."""
-    spec, generation = reader.effective.spec, reader.effective.generation
+    spec = reader.effective.spec
+    generation = reader.effective.generation
     if not has_separate_streams(reader.facts):
         known = registry.find_source(spec.source["plugin"])
         yield from (("", sink) for sink in (narrow_spec(spec, None, registry) if known else spec).sink)

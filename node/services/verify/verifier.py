@@ -90,8 +90,10 @@ class Verifier:
         self, core: Core, driver: CoreDriver, registry: Registry, roots: FolderRoots, mirrors: Sequence[str] = ()
     ) -> None:
         self.mirrors = mirrors
-        self._core, self._rpc = core, driver.rpc
-        mender, archives = Mender(driver), ArchiveCheck(core, driver, self.call_node)
+        self._core = core
+        self._rpc = driver.rpc
+        mender = Mender(driver)
+        archives = ArchiveCheck(core, driver, self.call_node)
         driver.storage.on_damage.append(mender.schedule_repair)
         driver.storage.batches.on_damage.append(archives.schedule_repair)
         inspector = SlotInspector(core, driver, registry)
@@ -116,8 +118,12 @@ class _Verification:
     """
 
     def __init__(self, verifier: Verifier, core: Core, *, repair: bool, deep: bool) -> None:
-        self._verifier, self._core, self._repair, self._deep = verifier, core, repair, deep
-        self._summary, self._call_node = VerifySummary(), verifier.call_node
+        self._verifier = verifier
+        self._core = core
+        self._repair = repair
+        self._deep = deep
+        self._summary = VerifySummary()
+        self._call_node = verifier.call_node
         self._skipped: set[NodeId] = set()
         self._silent: dict[NodeId, tuple[set[int], Exception]] = {}
 
@@ -153,7 +159,8 @@ class _Verification:
 
     def _list_unreachable_nodes(self) -> list[NodeId]:
         """List the members that are dead, and those that have stopped without being drained or forgotten."""
-        ownership, voters = self._core.ownership, self._core.leases.electorates
+        ownership = self._core.ownership
+        voters = self._core.leases.electorates
         # A node that has just joined holds replicas before it is a voter.
         holders = {
             node for node, member in ownership.members.items() if member.state is MemberState.DEAD or member.meta.weight
@@ -242,7 +249,8 @@ class _Verification:
     # ---- replicas
 
     async def _check_replicas(self) -> Lines:
-        unequal, slot_ranges = list[int](), self._split_slots()
+        unequal = list[int]()
+        slot_ranges = self._split_slots()
         total = len(slot_ranges) * SLOTS_PER_REQUEST
         for done, slot_range in enumerate(slot_ranges):
             views = await self._call_all_nodes(slot_range, HashSlots(slot_range.start, slot_range.stop))
@@ -256,7 +264,8 @@ class _Verification:
 
     async def _check_batches(self) -> Lines:
         """Find archived batches that one replica has and another does not know."""
-        slot_ranges, lost = self._split_slots(), dict[tuple[int, str, str], str]()
+        slot_ranges = self._split_slots()
+        lost = dict[tuple[int, str, str], str]()
         for done, slot_range in enumerate(slot_ranges):
             lost |= await self._find_lost_batches(slot_range)
             yield VerifyLine(stage="batches", done=done, total=len(slot_ranges))

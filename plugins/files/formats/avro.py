@@ -166,7 +166,8 @@ class AvroFile:
         if stream.read(len(MAGIC)) != MAGIC:
             raise ValueError("it does not begin with Avro's signature")
         header: Any = fastavro.schemaless_reader(stream, {"type": "map", "values": "bytes"}, None)
-        self._stream, self._sync = stream, _read_exactly(stream, SYNC_BYTES)
+        self._stream = stream
+        self._sync = _read_exactly(stream, SYNC_BYTES)
         if (codec := header.get("avro.codec", b"null").decode()) not in _CODECS:
             raise ValueError(f"its codec {codec} is not one of {', '.join(_CODECS)}")
         self._decompress = _CODECS[codec]
@@ -185,7 +186,8 @@ class AvroFile:
     def read_blocks(self) -> Iterator[tuple[int, bytes]]:
         """Yield the number of records and the compressed bytes of each block."""
         while self._stream.peek(1):  # type: ignore[attr-defined]  # see `open_avro_file`
-            count, data = _read_long(self._stream), _read_exactly(self._stream, _read_long(self._stream))
+            count = _read_long(self._stream)
+            data = _read_exactly(self._stream, _read_long(self._stream))
             if not 0 <= count <= MAX_BLOCK_BYTES or _read_exactly(self._stream, SYNC_BYTES) != self._sync:
                 raise ValueError("a block does not end with the file's sync marker")
             yield count, data
@@ -196,7 +198,8 @@ class AvroFile:
         # The compiled reader overflows the stack if a record is nested too deeply.
         read = _read_py.schemaless_reader if self._is_recursive else schemaless_reader
         content = self._decompress(data)
-        block, size = io.BytesIO(content), len(content) // count + 1
+        block = io.BytesIO(content)
+        size = len(content) // count + 1
         for number in range(count):
             record: Any = read(block, self._schema, None)
             if number == count - 1 and block.tell() != len(content):

@@ -80,7 +80,8 @@ class CsvSource(FileSource[CsvOptions]):
 
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
         """Apply the option `types` to partition columns too."""
-        values, options = super()._parse_partition_values(input_file, flags), self.options
+        values = super()._parse_partition_values(input_file, flags)
+        options = self.options
         for name in values.keys() & options.types.keys():
             value_layout = compile_layout(options.formats[name]) if name in options.formats else STANDARD
             cast = build_declared_cast(options.types[name], value_layout)
@@ -99,7 +100,8 @@ class CsvSource(FileSource[CsvOptions]):
                 while reader.skip_rows(10_000):
                     pass
                 return build_boundaries(0, split_evenly(0, reader.position, wanted), reader.position)
-            first, last = reader.position, reader.data_end if segment.end is None else segment.end
+            first = reader.position
+            last = reader.data_end if segment.end is None else segment.end
             if wanted == 1 or first >= last:
                 return build_boundaries(first, (), last)
             targets = split_evenly(first, last, wanted)
@@ -171,7 +173,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
 
     def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
         if self._is_provisional or not self.columns:
-            self.columns, self._is_provisional = self._choose_columns(batch), False
+            self.columns = self._choose_columns(batch)
+            self._is_provisional = False
         return super()._encode_batch(batch)
 
     def _choose_columns(self, batch: Batch) -> list[str]:
@@ -180,7 +183,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return list(dict.fromkeys(itertools.chain(known, *batch.records)))
 
     def _encode_records(self, records: Sequence[Record]) -> bytes:
-        columns, null = self.columns, self.options.null
+        columns = self.columns
+        null = self.options.null
         known = frozenset(columns)
         for shape in dict.fromkeys(map(tuple, records)):
             if new := ", ".join(sorted(set(shape) - known)):
@@ -196,7 +200,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return PartWriter(self._store, visible, self._encode_rows([self.columns]))
 
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
-        header, null = self._encode_rows([columns]) if columns or parts else b"", self.options.null
+        header = self._encode_rows([columns]) if columns or parts else b""
+        null = self.options.null
         file.write(header)
         csv.field_size_limit(MAX_FIELD_CHARS)
         for name in parts:
@@ -237,7 +242,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
     def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:  # noqa: ARG002 -- a hook
         import pyarrow as pa
 
-        rows, count = self._parse_rows(file), 16
+        rows = self._parse_rows(file)
+        count = 16
         names = next(rows, [])
         while chunk := list(itertools.islice(rows, count)):
             if {*map(len, chunk)} != {len(names)}:

@@ -28,10 +28,12 @@ def cut_regular_records(block: bytes, delimiter: str, quote: str) -> bytes:
         return block
     if not quote or block.count(quote.encode()) % 2 == 0:
         return b""
-    end, quotes = len(block), 1
+    end = len(block)
+    quotes = 1
     while quotes % 2:  # the block ends inside a quoted field
         start = block.rfind(b"\n", 0, block.rfind(quote.encode(), 0, end)) + 1
-        end, quotes = start, quotes + block.count(quote.encode(), start, end)
+        quotes = quotes + block.count(quote.encode(), start, end)
+        end = start
     return block[:end] if end and _matches_grammar(block[:end], delimiter, quote) else b""
 
 

@@ -19,7 +19,8 @@ from plugins.files.stores.charset import is_text_encoding
 
 DELIMITERS = ",;\t|"
 """In the order of preference if several fit equally well."""
-DELIMITER_SENTINEL, NULL_SENTINEL = "\ud800", "\ud801"
+DELIMITER_SENTINEL = "\ud800"
+NULL_SENTINEL = "\ud801"
 """Characters that no decoded text contains. During parsing, the first replaces a multi-character delimiter and the
 second marks a null. Python's CSV reader supports neither.
 """
@@ -127,9 +128,11 @@ class CsvDialect:
     """
 
     def __init__(self, options: CsvOptions, file_delimiter: str, skip: int) -> None:
-        self.file_delimiter, self.skip = file_delimiter, skip
+        self.file_delimiter = file_delimiter
+        self.skip = skip
         self.delimiter = file_delimiter if len(file_delimiter) == 1 else DELIMITER_SENTINEL
-        escape, always = options.escape, options.quoted_null
+        escape = options.escape
+        always = options.quoted_null
         marked = [text for text in options.null if not always or (escape and text.startswith(escape))]
         self.nulls = frozenset(options.null if always else ())
         self._unquoted: re.Pattern[str] | None = None
@@ -158,7 +161,8 @@ class CsvDialect:
 
 def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
     """Detect the dialect of a file that begins with these lines."""
-    skip, delimiter = options.skip_lines, options.delimiter
+    skip = options.skip_lines
+    delimiter = options.delimiter
     lines = lines[skip : skip + _SNIFF_ROWS]
     if lines and (named := _SEP_LINE.fullmatch(lines[0])):
         return CsvDialect(options, delimiter or named[1], skip + 1)

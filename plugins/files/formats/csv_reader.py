@@ -93,7 +93,8 @@ class CsvReader(BlockReader):
 
     def _set_types(self, planned: Schema) -> None:
         """Set the casts and the schema. A column that the plan has not sampled is text."""
-        options, hints = self.options, {field.name: field.type for field in planned.fields}
+        options = self.options
+        hints = {field.name: field.type for field in planned.fields}
         self._casts = [
             (self.columns.index(name), build_declared_cast(options.types[name], layout))
             for name, layout in self._layouts.items()
@@ -130,7 +131,8 @@ class CsvReader(BlockReader):
     # ---- blocks as tables
 
     def _can_parse_blocks(self) -> bool:
-        options, dialect = self.options, self._dialect
+        options = self.options
+        dialect = self._dialect
         is_ascii = (dialect.delimiter + options.quotechar).isascii() and is_ascii_superset(self._encoding)
         return is_ascii and dialect.is_plain and self.line_end == b"\n" and bool(self.columns) and not options.trim
 
@@ -346,7 +348,8 @@ class CsvReader(BlockReader):
         return rows
 
     def _convert_rows(self, rows: list[list[str]], chunk: ReadResult) -> None:
-        columns, width = self.columns, len(self.columns)
+        columns = self.columns
+        width = len(self.columns)
         rows = self._clean_rows(rows)
         if self._undecoded:
             rows = [row for row in rows if self._check_row_encoding(row, chunk)]
@@ -357,7 +360,8 @@ class CsvReader(BlockReader):
             chunk.count_ignored_records("the header again", good.count(self._header))
             good = [row for row in good if row != self._header]
         if (selection := self.selection) is not None and (keep := selection.keep) is not None:
-            index, before = self._index, good
+            index = self._index
+            before = good
             good = [row for row in before if keep(row[index])]
             if len(good) < len(before):
                 chunk.dropped += selection.count_dropped_records([row[index] for row in before if not keep(row[index])])
@@ -425,7 +429,9 @@ class CsvReader(BlockReader):
 
 def number_repeated_names(names: Sequence[str]) -> list[str]:
     """Make the names of a header unique, as DuckDB does: x, x, x become x, x_1, x_2."""
-    taken, counts, columns = set(names), collections.Counter[str](), dict[str, None]()
+    taken = set(names)
+    counts = collections.Counter[str]()
+    columns = dict[str, None]()
     for name in names:
         column = name
         while column in columns or (column != name and column in taken):

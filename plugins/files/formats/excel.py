@@ -108,7 +108,8 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
 
 def read_messages(output: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
     """Yield the messages of `excel_process`. Several readers can share the file. Raises Permanent."""
-    offset, end = 0, output.seek(0, 2)
+    offset = 0
+    end = output.seek(0, 2)
     while output.seek(offset) < end:
         kind, content = json.loads(output.readline(), object_hook=excel_process.decode_temporal)
         if kind == "error":
@@ -224,7 +225,8 @@ class ExcelReader(SequenceReader):
         titles = {index: _format_title(cell) for index, cell in enumerate(header) if cell != ""}
         indexes = sorted({*titles, *(index for index, kind in classes if kind is not type(None))})
         names = number_repeated_names([titles.get(index) or f"column_{index + 1}" for index in indexes])
-        self._columns[sheet], self._row_counts[sheet] = dict(zip(indexes, names, strict=True)), count
+        self._columns[sheet] = dict(zip(indexes, names, strict=True))
+        self._row_counts[sheet] = count
         for index, name in self._columns[sheet].items():
             kinds = [kind for cell_class, kind in _CELL_TYPES.items() if (index, cell_class) in classes]
             self._types[name] = functools.reduce(merge_types, kinds, self._types.get(name, types.NULL))
@@ -243,7 +245,8 @@ class ExcelReader(SequenceReader):
     def _read_items(self, start: int) -> Items:
         for sheet, rows in self._read_sheets():
             self._take_header(sheet, rows)
-            columns, count = self._columns[sheet].items(), self._row_counts[sheet]
+            columns = self._columns[sheet].items()
+            count = self._row_counts[sheet]
             timed = [
                 (name, self._types[name].kind) for _, name in columns if self._types[name].kind not in _PLAIN_KINDS
             ]

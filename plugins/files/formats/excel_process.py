@@ -24,7 +24,9 @@ import zipfile
 from collections.abc import Callable, Iterator
 from typing import Any
 
-MIN_MEMORY_BYTES, MAX_MEMORY_BYTES, MEMORY_RATIO = 1 << 30, 4 << 30, 1000
+MIN_MEMORY_BYTES = 1 << 30
+MAX_MEMORY_BYTES = 4 << 30
+MEMORY_RATIO = 1000
 """The memory limit grows with the size of the file, so that a small one cannot take all of it."""
 MAX_UNPACKED_BYTES = 2 << 30
 MAX_COMPRESSION_RATIO = 200
@@ -68,12 +70,17 @@ def _repair_xlsx_sheet(data: bytes) -> bytes:
 
 def _repair_xlsb_sheet(data: bytes) -> bytes:
     """Replace the records BrtCellError and BrtFmlaError by BrtCellSt."""
-    pieces, copied, offset = [], 0, 0
+    pieces = []
+    copied = 0
+    offset = 0
     while offset < len(data):
-        start, kind, size = offset, data[offset], 0
+        start = offset
+        kind = data[offset]
+        size = 0
         offset += 1 + (kind >> 7)
         for shift in (0, 7, 14, 21):
-            size, offset = size | (data[offset] & 0x7F) << shift, offset + 1
+            size = size | (data[offset] & 0x7F) << shift
+            offset = offset + 1
             if data[offset - 1] < 0x80:
                 break
         if kind in (3, 11):

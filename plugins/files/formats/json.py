@@ -54,9 +54,13 @@ class JsonScanner:
     """Scans the JSON text of a file, of which only a window is in memory."""
 
     def __init__(self, stream: IO[bytes], name: str, encoding: str, first: bytes) -> None:
-        self._stream, self._name, self._first = stream, name, first
+        self._stream = stream
+        self._name = name
+        self._first = first
         self._decoder = codecs.getincrementaldecoder(encoding)()
-        self._text, self._index, self._window_start = "", 0, 0
+        self._text = ""
+        self._index = 0
+        self._window_start = 0
         self._ended = False
         self._decode = _decode
         self._flat = True
@@ -122,7 +126,10 @@ class JsonScanner:
 
     def _decode_elements_singly(self, limit: int) -> list[Any]:
         values: list[Any] = []
-        text, offset, decode, comma = self._text, self._index, self._decode, _COMMA.match
+        text = self._text
+        offset = self._index
+        decode = self._decode
+        comma = _COMMA.match
         with contextlib.suppress(ValueError, RecursionError):
             while len(values) < limit:
                 value, end = decode(text, offset)
@@ -143,13 +150,15 @@ class JsonScanner:
             return False
         wanted = max(MIN_READ_BYTES, len(self._text) - self._index)
         data = self._first or read_bytes(self._stream, self._name, size=wanted)
-        self._first, self._ended = b"", not data
+        self._first = b""
+        self._ended = not data
         try:
             more = self._decoder.decode(data, final=not data)
         except UnicodeDecodeError as error:
             raise Permanent(f"{self._name}: {error}; set the option encoding", code="encoding") from None
         self._window_start += self._index
-        self._text, self._index = self._text[self._index :] + more, 0
+        self._text = self._text[self._index :] + more
+        self._index = 0
         self._decode = _decode_exactly if has_long_numbers(self._text.encode("utf-8", "replace")) else _decode
         return bool(more) or not self._ended
 

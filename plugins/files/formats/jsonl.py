@@ -53,7 +53,8 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
         return self.line_end == b"\n" and bool(self.schema.fields)
 
     def _peek_bytes(self, size: int) -> bytes:
-        self._block, self._at = join_blocks([self._block[self._at :]], self._source, size), 0
+        self._block = join_blocks([self._block[self._at :]], self._source, size)
+        self._at = 0
         return self._block
 
     def _skip_block(self, size: int) -> None:
@@ -63,7 +64,9 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
         """Expect the fields of the first record in all records."""
         from plugins.files.formats.jsonl_columns import parse_records
 
-        text, lines, known = block.removeprefix(BOM), count_lines(block), self.schema.index_fields()
+        text = block.removeprefix(BOM)
+        lines = count_lines(block)
+        known = self.schema.index_fields()
         names = self._parse_line(text[: text.find(b"\n") + 1], ReadResult())
         if not names or not names.keys() <= known.keys() or not _has_object_per_line(text, lines):
             return ReadResult()
@@ -104,7 +107,8 @@ class JsonlSource(LineSource[JsonlOptions]):
 
     def _find_complete_end(self, input_file: InputFile) -> int:
         """Count a last line without a line end as complete if it is a JSON object."""
-        end, whole = input_file.size, super()._find_complete_end(input_file)
+        end = input_file.size
+        whole = super()._find_complete_end(input_file)
         if whole == end or end - whole > 1 << 20:
             return whole
         with input_file.open() as stream:

@@ -42,10 +42,12 @@ class LineReader(SegmentReader):
     format_name = "text"
     parse_rows = BATCH_RECORDS
     options: Any
-    _block, _at = b"", 0
+    _block = b""
+    _at = 0
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
-        input_file, start = segment.input_file, segment.start or 0
+        input_file = segment.input_file
+        start = segment.start or 0
         stream, self.encoding, head = open_text(input_file, self._exit_stack, self.options.encoding, self.format_name)
         self.line_end = detect_line_end(head)
         self._head = head
@@ -53,7 +55,8 @@ class LineReader(SegmentReader):
             self.selection = make_filter(self._sample_field)
         if input_file.is_plain:
             end = input_file.size if segment.end is None else segment.end
-            self._source, self.position = read_blocks_between(stream, self._name, start, end, self.line_end), start
+            self._source = read_blocks_between(stream, self._name, start, end, self.line_end)
+            self.position = start
         else:
             self._source = read_blocks(stream, self._name, end=self.line_end, first=head)
         while self.position < start:
@@ -84,8 +87,11 @@ class LineReader(SegmentReader):
     def _take_lines(self, limit: int) -> tuple[bytes, int]:
         """Return up to `limit` whole lines, and their count. The count is 0 at the end."""
         if self._at == len(self._block):
-            self._block, self._at = next(self._source, b""), 0
-        block, offset, line_end = self._block, self._at, self.line_end
+            self._block = next(self._source, b"")
+            self._at = 0
+        block = self._block
+        offset = self._at
+        line_end = self.line_end
         end = (
             block.rfind(line_end, offset, offset + int(limit * self._mean_record_bytes)) + 1
             or block.find(line_end, offset) + 1
@@ -95,7 +101,8 @@ class LineReader(SegmentReader):
         lines = len(text) - len(text.replace(line_end, b""))  # `count` looks at each byte, which takes longer
         lines += offset < end and not text.endswith(line_end)
         while lines > limit:
-            end, lines = block.rfind(line_end, offset, end - 1) + 1, lines - 1
+            end = block.rfind(line_end, offset, end - 1) + 1
+            lines = lines - 1
         self._at = end
         self.position += end - offset if self._input_file.is_plain else lines
         return text[: end - offset], lines
@@ -117,7 +124,8 @@ class LineSource(FileSource[FileOptionsT]):
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
         with contextlib.closing(self.Reader(segment, self.options)) as reader:
             if segment.input_file.is_plain:
-                first, last = reader.position, segment.input_file.size if segment.end is None else segment.end
+                first = reader.position
+                last = segment.input_file.size if segment.end is None else segment.end
                 inner = find_line_starts(segment.input_file, split_evenly(first, last, wanted), reader.line_end)
                 return build_boundaries(first, inner, last)
             while reader.read_chunk(10_000, 1 << 30).scanned:
@@ -128,7 +136,8 @@ class LineSource(FileSource[FileOptionsT]):
         with input_file.open() as stream:
             line_end = detect_line_end(stream.read(HEAD_BYTES))
             stream.seek(0)
-            count, last = 0, line_end
+            count = 0
+            last = line_end
             for last in read_blocks(stream, input_file.name, size, end=line_end):
                 count += last.count(line_end)
             return count + (not last.endswith(line_end) and stream.read(1) in (b"", b"\r", b"\n"))

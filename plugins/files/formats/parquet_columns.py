@@ -111,7 +111,8 @@ def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
     digits, scale = (1, 0) if is_new else ((column.precision or 0) - column.scale, column.scale)
     for whole, fraction in sorted(sizes, key=lambda size: (sum(size), size)):
         if max(digits, whole) + max(scale, fraction) <= MAX_DIGITS:
-            digits, scale = max(digits, whole), max(scale, fraction)
+            digits = max(digits, whole)
+            scale = max(scale, fraction)
     if is_new:  # leave room for later values
         limit = COMMON_DIGITS if digits + scale <= COMMON_DIGITS else MAX_DIGITS
         scale = max(scale, min(DEFAULT_DECIMAL.scale, limit - digits))

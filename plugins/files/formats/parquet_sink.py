@@ -146,7 +146,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Give the decimals without a precision the one that their values need."""
         from plugins.files.formats.parquet_tables import fits_decimal
 
-        fields, records = list(batch.schema.fields), batch.records
+        fields = list(batch.schema.fields)
+        records = batch.records
         for index, field in enumerate(fields):
             if field.name in self._overrides or not parquet_columns.has_unsized_decimal(field.type):
                 continue
@@ -200,7 +201,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
         from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
-        batch, evolution = self._size_decimals(batch), self._evolution
+        batch = self._size_decimals(batch)
+        evolution = self._evolution
         if (table := evolution.cast_table(batch)) is None:
             columns = evolution.convert_batch(batch).items()
             table = build_table(batch.records, [(evolution.get_column(name), values) for name, values in columns])
@@ -223,7 +225,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
         assert self._partitions is not None
         groups, examples = group_rows(table, self._partitions.fields)
-        numbers, reasons = [], {}
+        numbers = []
+        reasons = {}
         for group, example in enumerate(examples):
             try:
                 numbers.append(self._folders.setdefault(self._partitions.choose_folder(example), len(self._folders)))
@@ -252,13 +255,16 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Distribute the rows over their partitions."""
         from plugins.files.formats.parquet_tables import split_rows
 
-        mixed, self._unpartitioned, self._unpartitioned_bytes = self._unpartitioned, [], 0
+        mixed = self._unpartitioned
+        self._unpartitioned = []
+        self._unpartitioned_bytes = 0
         folders = list(self._folders)
         for number, table in split_rows(mixed, self._schema) if mixed else ():
             super()._add_to_parts({folders[number]: (table, table.num_rows)})
 
     def _discard_parts(self) -> None:
-        self._unpartitioned, self._unpartitioned_bytes = [], 0
+        self._unpartitioned = []
+        self._unpartitioned_bytes = 0
         super()._discard_parts()
 
     def _ensure_part(self, folder: str) -> PartWriter:

@@ -62,11 +62,14 @@ class ParquetReader(SegmentReader):
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         import pyarrow as pa
 
-        self.position, self._max_rows, self._batch_rows = segment.start or 0, BATCH_ROWS, min(FIRST_ROWS, BATCH_ROWS)
+        self.position = segment.start or 0
+        self._max_rows = BATCH_ROWS
+        self._batch_rows = min(FIRST_ROWS, BATCH_ROWS)
         stream = pa.PythonFile(self._exit_stack.enter_context(segment.input_file.open()), mode="r")
         with self._translate_errors():
             self._open_file(stream)
-        total, declared = sum(group.num_rows for group in self.groups), self._file.metadata.num_rows
+        total = sum(group.num_rows for group in self.groups)
+        declared = self._file.metadata.num_rows
         if declared > total:
             raise self._build_corrupt_error(f"its footer counts {declared} rows, but it has {total}")
         self._end: int = total if segment.end is None else segment.end
@@ -110,7 +113,8 @@ class ParquetReader(SegmentReader):
         self.schema = Schema(tuple(fields.values()))
         self._target = arrow.to_arrow_schema(self.schema)
         if self.columnar:
-            self._max_rows, self._max_bytes = context.batch_records, context.batch_bytes
+            self._max_rows = context.batch_records
+            self._max_bytes = context.batch_bytes
 
     def _needs_nanoseconds(self, name: str) -> bool:
         """Check whether an INT96 column has nanoseconds in this segment. Microseconds reach more years."""
@@ -162,7 +166,8 @@ class ParquetReader(SegmentReader):
 
     def _read_from_row(self, start: int) -> "Iterator[pa.RecordBatch]":
         for number, first in self._list_groups(start, max(self._end, start + 1)):
-            row_number, declared = first, self.groups[number].num_rows
+            row_number = first
+            declared = self.groups[number].num_rows
             for batch in self._read_group(number):
                 self._resize_batches(batch)
                 if rest := batch.slice(max(start - row_number, 0)):
@@ -197,7 +202,8 @@ class ParquetReader(SegmentReader):
                 for name in self._int96:
                     joined = joined.append_column(name, ns_batch.column(name).slice(0, joined.num_rows))
                 yield joined
-                rest, ns_batch = rest.slice(joined.num_rows), ns_batch.slice(joined.num_rows)
+                rest = rest.slice(joined.num_rows)
+                ns_batch = ns_batch.slice(joined.num_rows)
 
     # ---- values
 
@@ -279,7 +285,8 @@ class ParquetSource(FileSource[ParquetOptions]):
 
     def _read_first_schema(self) -> Schema:
         inputs = self._list_inputs()
-        first_group, flags = Segment(inputs[0], 0, 1), self._flag_partition_columns(inputs)
+        first_group = Segment(inputs[0], 0, 1)
+        flags = self._flag_partition_columns(inputs)
         context = CollectContext(request=CollectRequest(task="", run=""), shard=ShardPlan(key="0"))
         with contextlib.closing(self._open_segment(first_group, None, "", flags)) as reader:
             reader.prepare_output(context)

@@ -39,7 +39,8 @@ class TableWriter:
     """Writes one Parquet file through `write`. Tables are buffered until they fill a row group."""
 
     def __init__(self, write: Callable[[bytes], Any], schema: pa.Schema) -> None:
-        self.schema, self.buffered_bytes = schema, 0
+        self.schema = schema
+        self.buffered_bytes = 0
         self._output = _Output(write)
         self._tables: list[pa.Table] = []
         self._writer: pq.ParquetWriter | None = None
@@ -51,7 +52,9 @@ class TableWriter:
             self.flush()
 
     def flush(self) -> None:
-        tables, self._tables, self.buffered_bytes = self._tables, [], 0
+        tables = self._tables
+        self._tables = []
+        self.buffered_bytes = 0
         if any(tables):
             self._ensure_writer().write_table(pa.concat_tables(tables))
 
@@ -178,7 +181,8 @@ def group_rows(table: pa.Table, fields: Sequence[tuple[str, str]]) -> tuple[pa.A
 def _number_values(column: pa.Array, *, by_hour: bool) -> pa.Array:
     """Give each value a number below the length of the column. Values with the same number have the same folder."""
     if by_hour and pa.types.is_timestamp(column.type):
-        ticks, hour = column.view(pa.int64()), 3600 * 10**9 // types.NANOSECONDS[column.type.unit]
+        ticks = column.view(pa.int64())
+        hour = 3600 * 10**9 // types.NANOSECONDS[column.type.unit]
         column = pc.if_else(pc.less(ticks, 0), ticks, pc.divide(ticks, hour))  # division rounds toward zero
     with contextlib.suppress(pa.ArrowException):
         return getattr(column, "storage", column).dictionary_encode(null_encoding="encode").indices.fill_null(0)
@@ -189,7 +193,8 @@ def split_rows(tables: Sequence[tuple[pa.Table, pa.Array]], schema: pa.Schema) -
     """Yield each group with its rows, in their order. Each table comes with the group of each of its rows."""
     whole = pa.concat_tables([conform_table(table, schema) for table, _ in tables]).combine_chunks()
     groups = pa.concat_arrays([numbers for _, numbers in tables])
-    order, start = pc.sort_indices(groups), 0
+    order = pc.sort_indices(groups)
+    start = 0
     for group in pc.value_counts(groups.take(order)).to_pylist():
         yield group["values"], whole.take(order.slice(start, group["counts"]))
         start += group["counts"]
@@ -235,7 +240,10 @@ def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) 
 
 
 def _overlaps_selection(limits: pq.Statistics, selection: RowSelection) -> bool:
-    low, high, above, up_to = limits.min, limits.max, selection.above, selection.up_to
+    low = limits.min
+    high = limits.max
+    above = selection.above
+    up_to = selection.up_to
     if selection.keys is not None:
         return any(type(first) is not int or low <= first <= high for first, *_ in selection.keys)
     return (above is None or high > above) and (up_to is None or low <= up_to)
@@ -243,7 +251,8 @@ def _overlaps_selection(limits: pq.Statistics, selection: RowSelection) -> bool:
 
 def match_rows(erasure: Erasure, column: pa.ChunkedArray) -> pa.Array:
     """Return for each value whether its row must be erased."""
-    values, forms = arrow.list_json_values(column), list_erasure_forms(column)
+    values = arrow.list_json_values(column)
+    forms = list_erasure_forms(column)
     return pa.array([any(map(erasure.matches_value, pair)) for pair in zip(values, forms, strict=True)], pa.bool_())
 
 

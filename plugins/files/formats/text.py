@@ -48,7 +48,8 @@ class TextReader(LineReader):
     options: LinesOptions
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:  # noqa: ARG002 -- for others
-        raw, field = split_lines(text, self.line_end), self.options.field
+        raw = split_lines(text, self.line_end)
+        field = self.options.field
         try:
             decoded = [*(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))]
         except UnicodeDecodeError:

@@ -116,7 +116,8 @@ def detect_record_path(root: Element, name: str) -> str:
     """Return the path of the outermost element that repeats; "" if there are no records. Raises Permanent."""
     if _get_local_name(root.tag).lower() == "html":
         raise Permanent(f"{name}: this is a web page; perhaps the address asks for a login now", code="format")
-    level, only = [root], root
+    level = [root]
+    only = root
     while level:
         candidates = {path: None for parent in level for path in _list_record_candidates(parent)}
         if len(candidates) > 1:
@@ -135,7 +136,8 @@ def detect_record_path(root: Element, name: str) -> str:
 
 def _list_record_candidates(parent: Element) -> list[str]:
     """List the paths of the children that repeat, or that the parent is named after, as `order` in `orders`."""
-    counts, plural = collections.Counter(child.tag for child in parent), _get_local_name(parent.tag).lower()
+    counts = collections.Counter(child.tag for child in parent)
+    plural = _get_local_name(parent.tag).lower()
     children = {child.tag: child for child in parent if len(child) or child.attrib or len(counts) == 1}
     known = {"channel": "item", "feed": "entry", "urlset": "url"}.get(plural)
     return [
@@ -173,7 +175,8 @@ class RecordBuilder:
         return value if isinstance(value, dict) else {_get_local_name(element.tag): value}
 
     def _convert_element(self, element: Element) -> Any:
-        attributes, text = element.items(), element.text
+        attributes = element.items()
+        text = element.text
         if not (attributes or len(element)):
             return text
         fields: Record = {
@@ -181,7 +184,8 @@ class RecordBuilder:
         }
         has_own_text = not len(element) or (text and not text.isspace())
         for child in element:
-            name, value = self._name_element(child), self._convert_element(child)
+            name = self._name_element(child)
+            value = self._convert_element(child)
             if name in fields:
                 fields[name] = known = fields[name] if isinstance(fields[name], list) else [fields[name]]
                 known.append(value)
@@ -234,7 +238,10 @@ class XmlReader(SequenceReader):
 
     def _read_elements(self) -> Iterator[tuple[Element, int]]:
         """Yield each record element, or the reason why an element is left out."""
-        record, paths, others, has_records = None, [""], dict[str, None](), False
+        record = None
+        paths = [""]
+        others = dict[str, None]()
+        has_records = False
         elements = pending = size = 0
         for events in parse_blocks(self._input_file):
             for event, element in events:
@@ -243,9 +250,11 @@ class XmlReader(SequenceReader):
                 elif event == "start":
                     paths.append(f"{paths[-1]}/{_get_local_name(element.tag)}")
                     is_match = paths[-1] == self._path if self._is_absolute else paths[-1].endswith(self._path)
-                    record, elements = element if is_match else None, 0
+                    record = element if is_match else None
+                    elements = 0
                 else:
-                    path, parent = paths.pop(), element.getparent()
+                    path = paths.pop()
+                    parent = element.getparent()
                     if _follows_text(element, is_record=record is not None):
                         yield "a text is outside the records", 20
                     if record is not None:
@@ -253,10 +262,14 @@ class XmlReader(SequenceReader):
                     elif parent is not None and (element.attrib or (element.text or "").strip()):
                         others |= {path: None} if len(others) < MAX_REPORTED_NAMES else {}
                         yield f"{path if path in others else 'an element'} is outside the records", 20
-                    has_records, record, pending, size = has_records or record is not None, None, 0, 0
+                    has_records = has_records or record is not None
+                    record = None
+                    pending = 0
+                    size = 0
                     while parent is not None and element.getprevious() is not None:
                         del parent[0]
-            pending, size = pending + BLOCK_BYTES, pending
+            size = pending
+            pending = pending + BLOCK_BYTES
             if pending > MAX_LINE_BYTES or elements > 2 * MAX_RECORD_ELEMENTS:
                 problem = f"{paths[-1]} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
                 raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")

@@ -57,7 +57,8 @@ class BlockReader(SegmentReader):
                 break
             self._skip_block(parsed.size)
             self.position += parsed.size if self._input_file.is_plain else parsed.scanned
-            chunk.scanned, chunk.size = chunk.scanned + parsed.scanned, chunk.size + parsed.size
+            chunk.size = chunk.size + parsed.size
+            chunk.scanned = chunk.scanned + parsed.scanned
             chunk.dropped += parsed.dropped
             tables.append(parsed.table)
         if tables:

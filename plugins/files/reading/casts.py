@@ -123,8 +123,10 @@ def build_declared_cast(name: str, layout: formats.ValueLayout) -> Cast:
     is_standard = layout is formats.STANDARD
     if name in _PLAIN_WORDS and name != "date":
         return build_cast(name, layout)._replace(is_standard=is_standard)  # type: ignore[arg-type]  # checked above
-    target, domain = parse_type(name), get_domain(name)
-    convert, is_json = build_converter(target), target.kind in ("json", *types.NESTED_KINDS)
+    target = parse_type(name)
+    domain = get_domain(name)
+    convert = build_converter(target)
+    is_json = target.kind in ("json", *types.NESTED_KINDS)
 
     def parse(text: str) -> Any:
         if domain == ordering.INSTANT:

@@ -44,7 +44,8 @@ def select_rows(table: pa.Table, selection: RecordFilter) -> tuple[pa.Table, lis
 
 def set_constant(table: pa.Table, name: str, value: Any) -> pa.Table:
     """Give a field the same JSON value in all rows."""
-    column, index = pa.repeat(value, table.num_rows), table.schema.get_field_index(name)
+    column = pa.repeat(value, table.num_rows)
+    index = table.schema.get_field_index(name)
     return table.append_column(name, column) if index < 0 else table.set_column(index, name, column)
 
 

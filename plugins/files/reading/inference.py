@@ -20,7 +20,8 @@ SPARE_DIGITS = 4
 """An inferred decimal has room for values with this many more digits than those of the sample."""
 
 _INTEGER = rf"-?(?:0|[1-9]\d{{0,{FLOAT_DIGITS - 1}}})"
-_DATE, _TIME = r"[1-9]\d{3}-\d\d-\d\d", r"(?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{1,6})?"
+_DATE = r"[1-9]\d{3}-\d\d-\d\d"
+_TIME = r"(?:[01]\d|2[0-3]):[0-5]\d:[0-5]\d(?:\.\d{1,6})?"
 _INSTANT = rf"{_DATE}[T ](?:{_TIME}|\d\d:\d\d)"
 _PATTERNS = {
     kind: re.compile(pattern, re.ASCII)
@@ -50,12 +51,14 @@ def infer_text_type(texts: Iterable[str | None], null_texts: Collection[str] = (
 
 def _infer_fraction_type(texts: Collection[str]) -> Type:
     """Choose a decimal for amounts, which have a fixed number of decimals, and a float for measurements."""
-    joined, parts = "\n".join(texts), [text.partition(".") for text in texts]
+    joined = "\n".join(texts)
+    parts = [text.partition(".") for text in texts]
     scales = {len(fraction) for _, point, fraction in parts if point}
     if not scales and re.search(r"\d[eE][+-]", joined) is None:
         is_code = re.search(r"\d[eE]", joined) or not re.search(r"\d", joined)  # such as 12E3, or only "nan"
         return types.TEXT if is_code else types.FLOAT64
-    fractions, is_plain = [text for text in texts if "." in text], re.search("[a-zA-Z]", joined) is None
+    fractions = [text for text in texts if "." in text]
+    is_plain = re.search("[a-zA-Z]", joined) is None
     is_padded = len(fractions) == len(texts) or any(text.endswith("0") for text in fractions)
     if not (is_plain and is_padded and len(scales) == 1):
         if is_plain and len({text.rstrip("0") for text in fractions}) < len(fractions):

@@ -93,7 +93,8 @@ def read_blocks(
         limit = None if limit is None else limit - len(chunk)
         if cut := chunk.rfind(end) + 1:
             yield b"".join([*rest, memoryview(chunk)[:cut]])
-            rest, pending_bytes = [], 0
+            rest = []
+            pending_bytes = 0
         rest.append(chunk[cut:])
         pending_bytes += len(chunk) - cut
         if pending_bytes > MAX_LINE_BYTES:
@@ -107,7 +108,8 @@ def read_blocks(
 
 def join_blocks(first: Sequence[bytes], source: Iterator[bytes], size: int) -> bytes:
     """Join the `first` blocks with as many from the source as are needed to reach `size` bytes."""
-    blocks, total = list(filter(None, first)), sum(map(len, first))
+    blocks = list(filter(None, first))
+    total = sum(map(len, first))
     while total < size and (block := next(source, None)) is not None:
         blocks.append(block)
         total += len(block)
@@ -226,7 +228,11 @@ class DecodedBlock:
     __slots__ = ("behind", "block", "broken", "direct", "known", "lines", "text")
 
     def __init__(self, block: bytes, text: str, behind: int, *, broken: bool = False, direct: bool = True) -> None:
-        self.block, self.text, self.behind, self.broken, self.direct = block, text, behind, broken, direct
+        self.block = block
+        self.text = text
+        self.behind = behind
+        self.broken = broken
+        self.direct = direct
         self.known = (0, 0)
         self.lines = io.StringIO(text, newline="\n")
 
@@ -242,7 +248,10 @@ class LineDecoder:
     def __init__(
         self, source: Iterator[bytes], encoding: str, start: int, end: bytes, preprocess: Callable[[str], str] | None
     ) -> None:
-        self._source, self._encoding, self._end, self._preprocess = source, encoding, end, preprocess
+        self._source = source
+        self._encoding = encoding
+        self._end = end
+        self._preprocess = preprocess
         self._exact = preprocess is None and _preserves_length(encoding)
         self._bytes_read = start
         self._rewound: collections.deque[DecodedBlock] = collections.deque()
@@ -284,10 +293,12 @@ class LineDecoder:
 
     def rewind(self, lines: int = 0) -> None:
         """Go back to the mark, then forward over `lines` lines. Call `iter_lines` again afterwards."""
-        pieces, offset = self._since_mark, self._marked
+        pieces = self._since_mark
+        offset = self._marked
         for _ in range(lines):
             while offset == len(pieces[0].text):
-                pieces, offset = pieces[1:], 0
+                pieces = pieces[1:]
+                offset = 0
             offset = pieces[0].text.find("\n", offset) + 1 or len(pieces[0].text)
         self.reread += sum(len(piece.text) for piece in pieces) - offset
         pieces[0].lines.seek(offset)
@@ -320,7 +331,8 @@ class LineDecoder:
 
     def peek_bytes(self, size: int) -> bytes:
         """Return the next lines undecoded, at least `size` bytes or all. Call `iter_lines` again afterwards."""
-        piece, offset = self._piece, self.get_offset()
+        piece = self._piece
+        offset = self.get_offset()
         unread = [piece.block[offset - piece.behind :], *(piece.block for piece in self._rewound), self._peeked]
         self._rewound.clear()
         self._peeked = join_blocks(unread, self._source, size)
@@ -333,7 +345,8 @@ class LineDecoder:
         self._move_to_offset(self._bytes_read + size)
 
     def _move_to_offset(self, offset: int) -> None:
-        self._bytes_read, self._piece = offset, DecodedBlock(b"", "", offset)
+        self._piece = DecodedBlock(b"", "", offset)
+        self._bytes_read = offset
         self.set_mark()
 
     def _iter_buffers(self) -> Iterator[io.StringIO]:
@@ -346,7 +359,8 @@ class LineDecoder:
         if self._rewound:
             self._piece = self._rewound.popleft()
         elif (block := self._peeked or next(self._source, None)) is not None:
-            self._piece, self._peeked = self._decode_block(block), b""
+            self._piece = self._decode_block(block)
+            self._peeked = b""
         else:
             return False
         self._since_mark.append(self._piece)
@@ -354,12 +368,15 @@ class LineDecoder:
 
     def _decode_block(self, block: bytes) -> DecodedBlock:
         try:
-            text, broken = block.decode(self._encoding), False
+            text = block.decode(self._encoding)
+            broken = False
         except UnicodeDecodeError:
-            text, broken = block.decode(self._encoding, "surrogateescape"), True
+            text = block.decode(self._encoding, "surrogateescape")
+            broken = True
         if self._end == b"\r":
             text = text.replace("\r", "\n")
-        behind, self._bytes_read = self._bytes_read, self._bytes_read + len(block)
+        behind = self._bytes_read
+        self._bytes_read = self._bytes_read + len(block)
         if self._preprocess is not None:
             text = self._preprocess(text)
         return DecodedBlock(block, text, behind, broken=broken, direct=self._preprocess is None and block.isascii())

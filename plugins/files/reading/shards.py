@@ -70,9 +70,12 @@ def build_shard_plan(
     weight = max(sum(segment.size for segment in segments) / mean_bytes, 0.01) if mean_bytes else 1.0
     end: Any
     if len(segments) == 1:
-        key, start, end = segments[0].content, segments[0].start, segments[0].end
+        key = segments[0].content
+        start = segments[0].start
+        end = segments[0].end
     else:
-        start, end = None, [_encode_segment(segment) for segment in segments]
+        start = None
+        end = [_encode_segment(segment) for segment in segments]
         key = hashlib.blake2b(msgspec.json.encode(end), digest_size=8).hexdigest()
     return ShardPlan(key=f"{index:04d}{flags}-{key}", start=start, end=end, covers=covers, weight=weight)
 
@@ -107,7 +110,8 @@ def bundle_segments(segments: Iterable[Segment], size: float) -> Iterator[list[S
     for segment in segments:
         if group and (group_bytes + segment.size > size or len(group) == MAX_BUNDLE_FILES):
             yield group
-            group, group_bytes = [], 0
+            group = []
+            group_bytes = 0
         group.append(segment)
         group_bytes += segment.size
     if group:

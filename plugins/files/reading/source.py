@@ -252,7 +252,9 @@ class SegmentReader:
 
     def __init__(self, segment: Segment, options: FileOptions, make_filter: FilterFactory | None = None) -> None:
         """Open the segment. Raises CollectError. `make_filter`: decides which records to keep; None: all."""
-        self.options, self._input_file, self._name = options, segment.input_file, segment.input_file.name
+        self.options = options
+        self._input_file = segment.input_file
+        self._name = segment.input_file.name
         self._end = None if segment.input_file.is_plain else segment.end
         self._exit_stack = contextlib.ExitStack()
         try:
@@ -282,7 +284,8 @@ class SegmentReader:
             count = max(1, min(self.parse_rows, left, int((size - chunk.size) / self._mean_record_bytes)))
             if self._end is not None:
                 count = min(count, self._end - self.position)
-            scanned, size_before = chunk.scanned, chunk.size
+            scanned = chunk.scanned
+            size_before = chunk.size
             if count > 0:
                 self._read_into_chunk(count, chunk)
             if chunk.scanned == scanned:
@@ -340,7 +343,8 @@ class PartitionReader(SegmentReader):
         make_filter: FilterFactory | None,
         field: str,
     ) -> None:
-        self._open_reader, self._values = open_reader, values
+        self._open_reader = open_reader
+        self._values = values
         self._selects = make_filter is not None and field in values
         if make_filter is not None and self._selects:
             self.selection = make_filter(self._sample_field)
@@ -349,7 +353,8 @@ class PartitionReader(SegmentReader):
         else:
             self._reader = open_reader(make_filter)
             self.selection = self._reader.selection
-        self.position, self.warnings = self._reader.position, self._reader.warnings
+        self.position = self._reader.position
+        self.warnings = self._reader.warnings
 
     def close(self) -> None:
         self._reader.close()
@@ -359,7 +364,8 @@ class PartitionReader(SegmentReader):
         self._reader.structs = False
         self.schema = self._reader.schema
         if self.schema.fields:
-            own, planned = self.schema.index_fields(), context.request.schema.index_fields()
+            own = self.schema.index_fields()
+            planned = context.request.schema.index_fields()
             for name, value in self._values.items():
                 own.setdefault(name, planned.get(name) or Field(name, infer_type([value]), inferred=True))
             self.schema = Schema(tuple(own.values()), self.schema.key)
@@ -371,14 +377,17 @@ class PartitionReader(SegmentReader):
             from plugins.files.reading.columns import add_partition_columns
 
             if (added := add_partition_columns(chunk.table, self._values)) is not None:
-                chunk.table, chunk.dropped = added[0], chunk.dropped + added[1]
+                chunk.table = added[0]
+                chunk.dropped = chunk.dropped + added[1]
                 if self._selects:
                     self._set_selected_table(chunk.table, chunk)
                 return chunk
-            chunk.records, chunk.table = list(Columns(chunk.table)), None
+            chunk.records = list(Columns(chunk.table))
+            chunk.table = None
         chunk.dropped += add_partition_values(chunk.records, self._values)
         if self._selects:
-            records, chunk.records = chunk.records, []
+            records = chunk.records
+            chunk.records = []
             self._add_selected_records(records, chunk)
         return chunk
 
@@ -469,8 +478,10 @@ class FileSource(Source[FileOptionsT]):
         """Yield the batches of the shard. If it selects rows, a batch may hold none and only move the position."""
         position = context.resume
         self._set_mode(context.request)
-        is_bundle, max_records = isinstance(context.shard.end, list), context.batch_records
-        segments, flags = self._list_remaining_segments(context), parse_shard_flags(context.shard)
+        is_bundle = isinstance(context.shard.end, list)
+        max_records = context.batch_records
+        segments = self._list_remaining_segments(context)
+        flags = parse_shard_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
         while numbered := await self._call_blocking(next, segments, None):
@@ -482,7 +493,8 @@ class FileSource(Source[FileOptionsT]):
                 await self._call_blocking(reader.prepare_output, context)
                 for warning in reader.warnings:
                     self.context.warn(warning)
-                reader.schema, first = self._add_file_field(reader.schema), position
+                reader.schema = self._add_file_field(reader.schema)
+                first = position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     end = [number, reader.position] if is_bundle else reader.position
                     yield self._build_batch(chunk, position, end, segment.input_file.label, reader)
@@ -533,7 +545,8 @@ class FileSource(Source[FileOptionsT]):
         return input_file.size
 
     def _build_filter_factory(self, context: CollectContext, flags: str) -> FilterFactory:
-        reports, new = context.request.range is None or "r" in flags, "n" in flags
+        reports = context.request.range is None or "r" in flags
+        new = "n" in flags
         return lambda sample: build_record_filter(context, sample, self.options.formats, reports=reports, new=new)
 
     def _add_file_field(self, schema: Schema) -> Schema:
@@ -542,7 +555,8 @@ class FileSource(Source[FileOptionsT]):
         return Schema(tuple((schema.index_fields() | {name: Field(name, types.TEXT)}).values()), schema.key)
 
     def _build_batch(self, chunk: ReadResult, start: Any, end: Any, label: str, reader: SegmentReader) -> Batch:
-        selection, field = reader.selection, self.options.file_field
+        selection = reader.selection
+        field = self.options.file_field
         records: Sequence[Record] = chunk.records
         if chunk.table is None:
             max_cursor = selection and selection.find_max_cursor(records)
@@ -581,7 +595,8 @@ class FileSource(Source[FileOptionsT]):
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         """Infer the types from a sample that is spread over the segments, and from all their partition folders."""
-        sampled, declared = spread_evenly(segments), dict[str, Field]()
+        sampled = spread_evenly(segments)
+        declared = dict[str, Field]()
         columns = collections.defaultdict[str, list[Any]](list)
         for segment in sampled:
             with contextlib.suppress(Permanent):  # the shard of that file reports it
@@ -606,7 +621,8 @@ class FileSource(Source[FileOptionsT]):
 
     def _read_samples(self, segment: Segment, files: int) -> Iterator[tuple[Schema, list[Record]]]:
         """Yield this segment's share of the sample: all its records, or those at a few places from start to end."""
-        size, places = SCHEMA_SAMPLE_BYTES // files, SCHEMA_SAMPLE_PLACES // files
+        size = SCHEMA_SAMPLE_BYTES // files
+        places = SCHEMA_SAMPLE_PLACES // files
         offsets: list[int] = []
         if segment.input_file.is_plain and segment.size > size and places > 1:
             size //= places
@@ -807,7 +823,8 @@ class FileSource(Source[FileOptionsT]):
     def _check_after_reading(self, segment: Segment, mode: str) -> None:
         """Raise Permanent if the file was changed in place. Warn if a full run misses what was appended to it."""
         self._check_file_unchanged(segment)
-        input_file, before = segment.input_file, segment.input_file.file
+        input_file = segment.input_file
+        before = segment.input_file.file
         now = self._location.find_file(before.name) if before.stamp and not before.is_remote else None
         if now is None or now.inode != before.inode:
             return
@@ -834,7 +851,8 @@ class SliceFinder:
     """Finds the slices of a range to which values belong."""
 
     def __init__(self, field: str, slices: list[tuple[Any, Any]], layouts: Mapping[str, str]) -> None:
-        self._field, self._layouts = field, layouts
+        self._field = field
+        self._layouts = layouts
         self._slices = sorted((*ordering.parse_bounds(*ends), index) for index, ends in enumerate(slices))
         self._seen: set[Any] = set()
         self._find_slice = functools.lru_cache(ordering.MAX_CACHED_VALUES, typed=True)(self._bisect_slices)
@@ -851,7 +869,8 @@ class SliceFinder:
 
         The first slice reports the values that cannot be compared.
         """
-        values, self._seen = self._seen, set()
+        values = self._seen
+        self._seen = set()
         return {index for index in map(self._find_slice, values) if index is not None}
 
     def _record_value(self, value: Any) -> bool:

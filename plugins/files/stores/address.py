@@ -44,7 +44,8 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
             f"begins with {scheme}://, which this plugin does not support",
             allowed=["a path below a root", *(f"{name}://" for name in schemes)],
         )
-    option, authority = get_store_option(path), rest.partition("/")[0]
+    option = get_store_option(path)
+    authority = rest.partition("/")[0]
     if not option:
         check_url("path", path, schemes, "https://example.org/data.csv")
         return

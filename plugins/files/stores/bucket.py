@@ -130,9 +130,12 @@ class Bucket:
     def __init__(self, path: str, options: BucketOptions, gateway: str) -> None:
         scheme, _, rest = path.partition("://")
         authority, _, self.path = rest.partition("/")
-        self.name, self.base = authority.partition("@")[0], f"{scheme}://{authority}/"
-        self._options, self._where = options, f"{options.noun} {self.name!r} at {options.url}"
-        self.copies_later, self.delete_batch = isinstance(options, Azure), options.delete_batch
+        self.name = authority.partition("@")[0]
+        self.base = f"{scheme}://{authority}/"
+        self._where = f"{options.noun} {self.name!r} at {options.url}"
+        self._options = options
+        self.copies_later = isinstance(options, Azure)
+        self.delete_batch = options.delete_batch
         self.store = options.create_client(
             self.name,
             client_options={
@@ -170,7 +173,8 @@ class Bucket:
 
     def _parse_error(self, text: str) -> CollectError | None:
         """Parse an error of obstore, which quotes the server's response. Returns None if there is no such object."""
-        match, body = _STATUS.search(text), _ERROR_BODY.search(text)
+        match = _STATUS.search(text)
+        body = _ERROR_BODY.search(text)
         status = match["status"] if match else ""
         code, message = (body["code"], body["message"].strip()) if body else ("", "")
         if code in ("NoSuchBucket", "ContainerNotFound"):
@@ -209,7 +213,8 @@ class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
     def __init__(self, path: str, options: BucketOptions, gateway: str = "") -> None:
-        self._path, self._bucket = path, Bucket(path, options, gateway)
+        self._path = path
+        self._bucket = Bucket(path, options, gateway)
         self._pattern = self._bucket.path
         self._prefix = get_fixed_prefix(self._pattern)
 

@@ -39,7 +39,8 @@ class BucketListing:
         self.files[folder].add(last)
 
     def _add_folder(self, folder: str) -> None:
-        self.files[folder], self.folders[folder] = set(), set()
+        self.files[folder] = set()
+        self.folders[folder] = set()
         parent, _, last = folder.rpartition("/")
         if parent not in self.files:
             self._add_folder(parent)
@@ -66,11 +67,13 @@ class BucketStore(FileStore):
 
     @contextlib.contextmanager
     def cache_folder(self, folder: str) -> Iterator[None]:
-        self._cached_prefix, self._listing = f"{folder}/".lstrip("/"), BucketListing(self.list_tree(folder))
+        self._listing = BucketListing(self.list_tree(folder))
+        self._cached_prefix = f"{folder}/".lstrip("/")
         try:
             yield
         finally:
-            self._cache, self._listing = {}, None
+            self._cache = {}
+            self._listing = None
 
     def prefetch_folders(self, folders: Iterable[str]) -> None:
         names = (f"{folder}/{name}" for folder in folders for name in self.list_files(folder))
@@ -237,7 +240,8 @@ class NewObject:
     """An object that is being written. It stays in a local file until it is finished."""
 
     def __init__(self, store: Uploader, name: str) -> None:
-        self._store, self._name = store, name
+        self._store = store
+        self._name = name
         self._file = tempfile.TemporaryFile()  # noqa: SIM115 -- `finish` or `discard` closes it
 
     def write(self, data: bytes | bytearray) -> int:

@@ -82,7 +82,8 @@ class Utf8Transcoder(io.RawIOBase):
             self._ready = self._decoder.decode(chunk, final=not chunk).encode(UTF8, "surrogateescape")
             if not chunk:
                 break
-        data, self._ready = self._ready[: len(buffer)], self._ready[len(buffer) :]
+        data = self._ready[: len(buffer)]
+        self._ready = self._ready[len(buffer) :]
         buffer[: len(data)] = data
         return len(data)
 

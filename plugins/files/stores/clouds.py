@@ -84,7 +84,8 @@ class Azure(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         endpoint = endpoint or fields.get("blobendpoint", "")
         if not endpoint and account and "endpointsuffix" in fields:
             endpoint = f"{fields.get('defaultendpointsprotocol', 'https')}://{account}.blob.{fields['endpointsuffix']}"
-        key, token = fields.get("accountkey", ""), fields.get("sharedaccesssignature", "")
+        key = fields.get("accountkey", "")
+        token = fields.get("sharedaccesssignature", "")
         return Azure(
             account=account,
             endpoint=endpoint,

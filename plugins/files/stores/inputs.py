@@ -325,7 +325,8 @@ def list_members(file: StoredFile, codec: Compression) -> tuple[list[Member], by
         members = [Member(entry.filename, entry.file_size, entry.CRC) for entry in entries]
     else:
         with file.open() as stream:
-            head, size = stream.read(4096), stream.seek(0, os.SEEK_END)
+            head = stream.read(4096)
+            size = stream.seek(0, os.SEEK_END)
             stream.seek(max(size - 64, 0))
             identity = repr((file.name, size, file.version, file.modified_at, file.inode, head, stream.read(64)))
         key = hashlib.blake2b(identity.encode()).digest()

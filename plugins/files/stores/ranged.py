@@ -5,7 +5,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, cast
 
-MIN_BLOCK_BYTES, MAX_BLOCK_BYTES = 1 << 16, 1 << 23
+MIN_BLOCK_BYTES = 1 << 16
+MAX_BLOCK_BYTES = 1 << 23
 """Bytes of a block. Blocks grow while a file is read in order. A short read fetches a small block."""
 
 FetchRange = Callable[[int, int], bytes]
@@ -18,7 +19,8 @@ def open_range_reader(size: int, fetch: FetchRange) -> IO[bytes]:
 
 class RangeReader(io.RawIOBase):
     def __init__(self, size: int, fetch: FetchRange) -> None:
-        self._size, self._fetch = size, fetch
+        self._size = size
+        self._fetch = fetch
         self._offset = self._start = 0
         self._block = b""
         self._length = MIN_BLOCK_BYTES
@@ -62,7 +64,8 @@ class RangeReader(io.RawIOBase):
     def _load_block(self, wanted: int) -> None:
         """Get the block that begins at the current offset, and ask for the next one if the file is read in order."""
         block_end = self._start + len(self._block)
-        prefetch, self._prefetch = self._prefetch, None
+        prefetch = self._prefetch
+        self._prefetch = None
         in_order = self._offset == block_end and self._offset > 0
         if in_order and prefetch is not None:
             self._block = prefetch.result()

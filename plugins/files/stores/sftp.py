@@ -263,7 +263,8 @@ class SftpFiles(FileLocation):
     """The files of a path such as `sftp://user@host/sales/*.csv`. `may_grow`: growth during a read is no error."""
 
     def __init__(self, server: SftpServer, *, may_grow: bool = False) -> None:
-        self._server, self._may_grow = server, may_grow
+        self._server = server
+        self._may_grow = may_grow
         self._pattern = "/".join(part for part in server.path.split("/") if part not in ("", "."))
         self._prefix = get_fixed_prefix(self._pattern)
 
@@ -290,11 +291,13 @@ class SftpFiles(FileLocation):
 
     def _find_matches(self, folder: str, pattern: str) -> Iterator[StoredFile]:
         """Search a folder below the fixed ones. As on a local disk, wildcards follow no links to folders."""
-        parts, depth = pattern.split("/"), folder.count("/") + 1
+        parts = pattern.split("/")
+        depth = folder.count("/") + 1
         if depth > MAX_DEPTH:
             raise Permanent(f"{self._server.base}{self._prefix}: has over {MAX_DEPTH} levels of folders", code="path")
         for name, status in sorted(self._server.list_entries(self._prefix + folder).items()):
-            path, mode = folder + name, status.permissions or stat.S_IFREG
+            path = folder + name
+            mode = status.permissions or stat.S_IFREG
             if stat.S_ISDIR(mode):
                 if any(matches_pattern(f"{path}/x", "/".join([*parts[:end], "*"])) for end in _list_ends(parts)):
                     yield from self._find_matches(f"{path}/", pattern)

@@ -48,7 +48,8 @@ class SftpStore(FileStore):
                 raise
             return True
 
-        temp, won = self._upload_beside(name, data), False
+        temp = self._upload_beside(name, data)
+        won = False
         try:
             won = self._server.call(self._locate(name), rename_if_free, "created")
         finally:

@@ -247,7 +247,8 @@ class FolderStore(FileStore):
 
 class NewLocalFile:
     def __init__(self, folder: OpenFolder, name: str, mode: int) -> None:
-        self._folder, self._name = folder, name
+        self._folder = folder
+        self._name = name
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         self._file: IO[bytes] = os.fdopen(os.open(name, flags, mode, dir_fd=folder.descriptor), "wb")
 

@@ -72,7 +72,8 @@ def _scan_archive(stream: IO[bytes]) -> list[Member]:
         for entry in archive:
             name = posixpath.normpath(entry.name)
             if entry.isreg() and not entry.issparse():
-                content, checksum = archive.extractfile(entry), 0
+                content = archive.extractfile(entry)
+                checksum = 0
                 while content and (block := content.read(BLOCK_BYTES)):
                     checksum = zlib.crc32(block, checksum)
                 members[name] = Member(name, entry.size, checksum, entry.offset_data)
@@ -98,7 +99,8 @@ def open_tar_member(key: Hashable, open_archive: OpenArchive, offset: int, size:
         cached, start, data = _window[0]
         if cached != key or not start <= offset <= start + len(data) - size:
             with open_archive() as stream:
-                start, data = stream.seek(offset), stream.read(WINDOW_BYTES)
+                start = stream.seek(offset)
+                data = stream.read(WINDOW_BYTES)
             if len(data) < size:
                 raise tarfile.ReadError("the archive has become shorter")
             _window[0] = key, start, data
@@ -110,7 +112,10 @@ def open_tar_member(key: Hashable, open_archive: OpenArchive, offset: int, size:
 
 class _MemberReader(io.RawIOBase):
     def __init__(self, stream: IO[bytes], start: int, size: int) -> None:
-        self._stream, self._start, self._size, self._offset = stream, start, size, 0
+        self._stream = stream
+        self._start = start
+        self._size = size
+        self._offset = 0
 
     def readable(self) -> bool:
         return True

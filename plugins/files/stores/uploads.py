@@ -26,9 +26,12 @@ TEMP_SUFFIXES = (".part", ".partial", ".filepart", ".crdownload", ".tmp", ".uplo
 """What browsers, WinSCP, rclone, Hadoop and many scripts add to the name of a file until it is complete."""
 CLOSED_SECONDS = 0.5
 """The rest of a local file that no process has open. A script may open it again for each line."""
-REST_SECONDS, UNTERMINATED_SECONDS, CUT_OFF_SECONDS = 3.0, 10.0, 600.0
+REST_SECONDS = 3.0
+UNTERMINATED_SECONDS = 10.0
+CUT_OFF_SECONDS = 600.0
 """The rest of any other file: ordinarily, if it is empty or its last line has no end, and if it looks cut off."""
-WATCH_SECONDS, MAX_CLOCK_ERROR = 1.0, 86_400.0
+WATCH_SECONDS = 1.0
+MAX_CLOCK_ERROR = 86_400.0
 """The clock of a server may be behind. So its files are always watched briefly, unless they seem a day old."""
 MAX_WAIT_SECONDS = 30.0
 """How long a run that needs all files waits for them, besides `min_age`."""
@@ -59,7 +62,10 @@ class CompleteFiles(FileLocation):
     def __init__(
         self, location: FileLocation, rules: UploadRules, warn: Callable[[str], None], stop: threading.Event
     ) -> None:
-        self._location, self._rules, self._warn, self._stop = location, rules, warn, stop
+        self._location = location
+        self._rules = rules
+        self._warn = warn
+        self._stop = stop
         self._first_seen: dict[tuple[str, str], float] = {}
 
     def find_file(self, name: str) -> StoredFile | None:
@@ -67,7 +73,8 @@ class CompleteFiles(FileLocation):
 
     def list_files(self) -> list[StoredFile]:
         """Wait for files that will soon be complete. Raises Retryable if the needed ones are not."""
-        rules, start = self._rules, time.monotonic()
+        rules = self._rules
+        start = time.monotonic()
         limit = REST_SECONDS + 1 if rules.need == "none" else MAX_WAIT_SECONDS + (rules.min_age or 0)
         while True:
             listed = self._location.list_files()
@@ -110,7 +117,8 @@ class CompleteFiles(FileLocation):
 
     def _has_temp_name(self, file: StoredFile) -> bool:
         """A path that names such files explicitly, such as `*.part`, means them."""
-        name, wanted = file.name.lower().rpartition("/")[2], self._rules.path.lower().rpartition("/")[2]
+        name = file.name.lower().rpartition("/")[2]
+        wanted = self._rules.path.lower().rpartition("/")[2]
         is_temporary = name.endswith(TEMP_SUFFIXES) or name.startswith("~$")
         return bool(file.stamp) and is_temporary and not (wanted.endswith(TEMP_SUFFIXES) or name == wanted)
 
@@ -128,7 +136,8 @@ class CompleteFiles(FileLocation):
             return 0, ""
         watched = time.monotonic() - self._first_seen.setdefault((file.name, file.stamp), time.monotonic())
         rested = max(time.time() - file.modified_at, watched)
-        rest, reason = rules.min_age or (REST_SECONDS if has_writer is None else CLOSED_SECONDS), "it has just changed"
+        rest = rules.min_age or (REST_SECONDS if has_writer is None else CLOSED_SECONDS)
+        reason = "it has just changed"
         if rules.min_age is None and has_writer is None and rest <= rested < CUT_OFF_SECONDS:
             rest, reason = _judge_end(file, is_text=is_text, is_read_once=rules.need == "all" and file.is_remote)
         if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:

@@ -49,9 +49,11 @@ class WebFile(FileLocation):
         assert context.http is not None, "this host has no HTTP"
         self._url = URL(path).extend_query(params)
         self._headers = {**headers, "Accept-Encoding": "identity"}
-        self._http, self._loop = context.http, asyncio.get_running_loop()
+        self._http = context.http
+        self._loop = asyncio.get_running_loop()
         self._name = str(self._url.with_user(None).with_query(None).with_fragment(None))
-        self._max_download, self._bound_secrets = context.max_download, EchoFilter(context).bound_secrets
+        self._max_download = context.max_download
+        self._bound_secrets = EchoFilter(context).bound_secrets
         self._file: StoredFile | None = None
         self._copy: IO[bytes] | None = None
 
@@ -74,7 +76,8 @@ class WebFile(FileLocation):
         """Request the first bytes. The response shows whether the server supports range requests."""
         async with self._open_response({"Range": f"bytes=0-{MIN_BLOCK_BYTES - 1}"}) as response:
             head = await response.content.read(MIN_BLOCK_BYTES)
-            size, version = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", "")), _get_version(response)
+            size = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+            version = _get_version(response)
             length = int(size[1]) if size else response.content_length or 0
         supports_ranges = size is not None and version != ""
         return StoredFile(
@@ -127,7 +130,8 @@ class WebFile(FileLocation):
 
     async def _read_blocks(self, response: aiohttp.ClientResponse, limit: int, excess: str) -> AsyncIterator[bytes]:
         """Yield the body, counted after decompression. `excess`: what the server sends beyond `limit`."""
-        size, previous = 0, b""
+        size = 0
+        previous = b""
         async for block in response.content.iter_chunked(BLOCK_BYTES):
             size += len(block)
             if size > limit:
@@ -160,7 +164,8 @@ class WebFile(FileLocation):
 
     async def _follow_redirects(self, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
         """Send a GET and follow redirects. Another host gets no headers, because they may contain a secret."""
-        url, limits = self._url, aiohttp.ClientTimeout(total=None, sock_connect=READ_TIMEOUT, sock_read=READ_TIMEOUT)
+        url = self._url
+        limits = aiohttp.ClientTimeout(total=None, sock_connect=READ_TIMEOUT, sock_read=READ_TIMEOUT)
         for _ in range(MAX_REDIRECTS):
             same_origin = url.origin() == self._url.origin()
             sent = {name: value for name, value in headers.items() if same_origin or name in _SAFE_HEADERS}

@@ -24,7 +24,9 @@ class _BorrowedStream:
     closed = False
 
     def __init__(self, stream: IO[bytes]) -> None:
-        self.read, self.write, self.flush = stream.read, stream.write, stream.flush
+        self.read = stream.read
+        self.write = stream.write
+        self.flush = stream.flush
 
     def close(self) -> None:
         self.closed = True

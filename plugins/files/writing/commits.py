@@ -118,7 +118,8 @@ class CommitChain:
     """The commit chain of one shard."""
 
     def __init__(self, store: FileStore, folder: str) -> None:
-        self._store, self.folder = store, folder
+        self._store = store
+        self.folder = folder
         self._run, _, self._shard = folder.rpartition("/")
 
     @classmethod

@@ -16,7 +16,8 @@ class PublishedFiles:
     """The files of the result as it is now, oldest first. `single_file`: its store and name, if it is one file."""
 
     def __init__(self, store: FileStore, single_file: tuple[FileStore, str] | None, path: str) -> None:
-        self._folder, self._path = store, path
+        self._folder = store
+        self._path = path
         self._log = log = read_log(store)
         log.load_pages(store)
         self._parts = [
@@ -27,10 +28,12 @@ class PublishedFiles:
     def open_files(self, *, newest_first: bool = False) -> Iterator[tuple[str, IO[bytes]]]:
         """Yield each file with its name. A lost file is left out, so that its rows are found missing."""
         if self._single_file:
-            store, names = self._single_file[0], iter([self._single_file[1]])
+            store = self._single_file[0]
+            names = iter([self._single_file[1]])
         else:
             parts = reversed(self._parts) if newest_first else self._parts
-            store, names = self._folder, (self._log.locate_part(self._folder, part) for part in parts)
+            store = self._folder
+            names = (self._log.locate_part(self._folder, part) for part in parts)
         for name in names:
             if name and store.has_file(name):
                 decompress = DECOMPRESSORS.get(SUFFIXES.get(PurePath(name).suffix.lower(), "none"))

@@ -60,14 +60,16 @@ class _PublishedEraser:
     """Rewrites files outside `update_log`, so that a task that publishes often cannot starve the erasure."""
 
     def __init__(self, store: FileStore, erase_filter: EraseFilter) -> None:
-        self._store, self._filter = store, erase_filter
+        self._store = store
+        self._filter = erase_filter
         self._clean: set[tuple[str, str]] = set()
         self._rewritten: dict[tuple[str, str], PartFile] = {}
         self.erased: dict[tuple[str, str], int] = {}
 
     def rewrite_next_files(self) -> bool:
         """Search the files that are new to it, and rewrite some with matching records. False: none were new."""
-        store, log = self._store, _read_whole_log(self._store)
+        store = self._store
+        log = _read_whole_log(self._store)
         store.remove_files([part.temp for part in self._rewritten.values()])
         self._rewritten = {}
         parts = [part for run in log.runs for part in run.parts if (part.file, part.sha256) not in self._clean]
@@ -86,12 +88,14 @@ class _PublishedEraser:
         changed = False
         for run in log.runs:
             for index, part in enumerate(run.parts):
-                key, temp = (part.file, part.sha256), log.make_temp_name()
+                key = (part.file, part.sha256)
+                temp = log.make_temp_name()
                 if (new := self._rewritten.get(key)) is None or not rename_file(self._store, new.temp, temp):
                     continue
                 run.parts[index] = replace(part, records=new.records, bytes=new.bytes, sha256=new.sha256, temp=temp)
                 run.erased += part.records - new.records
-                self.erased[key], changed = part.records - new.records, True
+                self.erased[key] = part.records - new.records
+                changed = True
                 log.obsolete_files += [part.temp] if new.records else [part.temp, part.file]
             if changed:
                 run.parts = [part for part in run.parts if part.records or not part.shard]

@@ -49,7 +49,9 @@ def read_export_piece(
         store: FileStore = FolderStore(roots, folder)
         files, hashes = _load_parts(store, folder)
         if joined:
-            store, files, hashes = FolderStore(roots, joined[0]), [joined[1]], ["", hashes[-1]]
+            store = FolderStore(roots, joined[0])
+            files = [joined[1]]
+            hashes = ["", hashes[-1]]
         index, offset = resume_from
         if seen and seen != hashes[min(index + (offset > 0), len(files))]:
             raise _CannotExport(_REPLACED, code="replaced")

@@ -107,7 +107,8 @@ class OutputFolder:
         try:
             log.load_pages(self.store, lambda old: result.is_superseded(old.generation, old.base or old.newest))
         except PageLost:
-            log.archive, log.next_check = None, ""
+            log.archive = None
+            log.next_check = ""
         for run in log.runs:
             if result.is_superseded(run.generation, run.run):
                 log.discard_parts(run.parts)

@@ -58,7 +58,8 @@ MAX_BUSY_TABLES = 8
 """Tables that commit or publish at the same time."""
 _OPTIONAL_FIELDS = (Field(UNCHANGED, types.parse_type("list<text>")), Field(PREVIOUS_KEY, types.JSON))
 """Few records have them. They are declared anyway, so that all files of a table have the same columns."""
-_SEGMENT_PREFIX, _SHARD = "changes-", "0"
+_SEGMENT_PREFIX = "changes-"
+_SHARD = "0"
 _GONE = "its folder is gone"
 Result = TypeVar("Result")
 
@@ -167,7 +168,9 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
     """`root`: the sink of `JOURNAL_TABLE`. `is_shared`: all tables have its folder."""
 
     def __init__(self, root: FolderSink[Any], create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> None:
-        self._root, self._create_sink, self._is_shared = root, create_sink, is_shared
+        self._root = root
+        self._create_sink = create_sink
+        self._is_shared = is_shared
         self.typed = root.typed  # type: ignore[misc]  # it depends on the format
         self._shards: dict[str, list[SegmentShard]] = {}
         self._tidied: set[str] = set()
@@ -178,8 +181,10 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         await self._root.write_identity(context.task, "")  # claims the folder
-        self._context, self._journal = context, await self._recover_journal(context.task, context.generation)
-        journal, end = self._journal, _find_run_end(self._journal, context)
+        self._journal = await self._recover_journal(context.task, context.generation)
+        self._context = context
+        journal = self._journal
+        end = _find_run_end(self._journal, context)
         if (journal.generation, journal.log.run * context.changes) > (context.generation, context.run):
             raise build_superseded_error(context.run)
         return Checkpoint(end.position, end.records)
@@ -209,17 +214,21 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
 
     async def _open_shard(self, table: str, fields: set[str], *, keeps_columns: bool) -> None:
         self._segment = self._segment or f"{_SEGMENT_PREFIX}{self._journal.sequence + 1:010d}-{secrets.token_hex(4)}"
-        context, shards, sink = self._context, self._shards[table], await self._create_sink(table)
+        context = self._context
+        shards = self._shards[table]
+        sink = await self._create_sink(table)
         sink.keeps_columns = keeps_columns and all(shard.sink.keeps_columns for shard in shards)
         shards.append(SegmentShard(sink, fields.union(*(shard.fields for shard in shards))))
         if len(shards) == 1:
             await self._check_folder(table, sink)
-        run, generation = _name_run(self._segment, len(shards) - 1), self._folders[table]
+        run = _name_run(self._segment, len(shards) - 1)
+        generation = self._folders[table]
         await sink.open(replace(context, run=run, shard=_SHARD, generation=generation, replaces=False))
 
     async def _check_folder(self, table: str, sink: FolderSink[Any]) -> None:
         """Raise Permanent if the folder of a table has lost its history, or has records that are not part of it."""
-        context, history = self._context, await sink.read_history(self._context.task)
+        context = self._context
+        history = await sink.read_history(self._context.task)
         has_history = history.run.startswith(_SEGMENT_PREFIX)
         self._folders[table] = history.generation if has_history else context.generation
         if has_history and table in self._journal.tables:
@@ -237,7 +246,8 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
         raise Permanent(f"{sink.options.path} has records of another copy; {remedy}", code="folder-taken")
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        journal, context = self._journal, self._context
+        journal = self._journal
+        context = self._context
         end = _find_run_end(journal, context)
         require_position(end.position, expected)
         await _run_for_tables(self._shards, self._commit_table)
@@ -359,7 +369,9 @@ class FileHistory(Sink[Any], Verifiable, Erasable):
             await sink.shutdown()
 
     async def _close_shards(self) -> None:
-        tables, self._shards, self._segment = self._shards, {}, ""
+        tables = self._shards
+        self._shards = {}
+        self._segment = ""
         for shards in tables.values():
             for shard in shards:
                 await shard.sink.shutdown()

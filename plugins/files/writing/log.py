@@ -171,7 +171,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         """Select the visible runs. One run stands for all those in pages."""
         if (archive := self.archive) is None:
             return select_published_runs(self.runs)
-        name, replaces = archive.base or archive.newest, bool(archive.base)
+        name = archive.base or archive.newest
+        replaces = bool(archive.base)
         paged = PublishedRun(run=name, generation=archive.generation, complete=True, replaces=replaces)
         return select_published_runs([paged, *self.runs])
 
@@ -220,7 +221,9 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         while self.archive is not None and wanted(self.archive):
             page = self.read_page(store, self.archive.page)
             self.obsolete_files.append(self.archive.page)
-            self.runs[:0], self.archive, self.next_check = page.runs, page.archive, ""
+            self.runs[:0] = page.runs
+            self.archive = page.archive
+            self.next_check = ""
         self.runs.sort(key=lambda run: run.rank)
 
     def find_run(self, store: FileStore, generation: int, name: str) -> PublishedRun | None:

@@ -28,7 +28,8 @@ def encode_manifest(store: FileStore, task: str, log: PublishLog, previous: byte
 
     `previous`: its present content. The entries of the runs in pages are copied from there if their checksum is right.
     """
-    result, archive = log.select_result(), log.archive
+    result = log.select_result()
+    archive = log.archive
     runs = [run for run in log.list_visible_runs() if not run.is_empty]
     is_paged = archive is not None and archive.files > MAX_LISTED_FILES
     entries = _encode_entries(_list_entries(archive if is_paged else None, runs))
@@ -101,7 +102,8 @@ def write_pages(store: FileStore, log: PublishLog) -> None:
 
 
 def _summarize_page(name: str, page: Page) -> Archive:
-    earlier, first = page.archive, page.runs[0]
+    earlier = page.archive
+    first = page.runs[0]
     base = earlier.base if earlier else ""
     parts = [part for run in page.runs for part in run.parts]
     entries = _encode_entries(_list_entries(None, page.runs))

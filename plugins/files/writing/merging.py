@@ -28,7 +28,10 @@ class PartMerger:
     """Merges parts for one version of the log."""
 
     def __init__(self, store: FileStore, log: PublishLog, join_parts: JoinParts, suffix: str) -> None:
-        self._store, self._log, self._join_parts, self._suffix = store, log, join_parts, suffix
+        self._store = store
+        self._log = log
+        self._join_parts = join_parts
+        self._suffix = suffix
 
     def merge_run(self, run: PublishedRun) -> None:
         """Merge the small hidden parts of a run, and give all its hidden parts the columns of the run."""
@@ -51,8 +54,10 @@ class PartMerger:
 
         That run takes them over, even if they stay as they are. So they never get into pages, and later runs find them.
         """
-        log, runs = self._log, self._log.list_visible_runs()
-        newest, schema = runs[-1], hash_columns(runs[-1].columns)
+        log = self._log
+        runs = self._log.list_visible_runs()
+        newest = runs[-1]
+        schema = hash_columns(runs[-1].columns)
         runs = [run for run in runs if run.generation == newest.generation]
         taken: list[PublishedPart] = []
         merged: list[PublishedPart] = []
@@ -108,7 +113,8 @@ def _group_small_parts(parts: Iterable[PublishedPart], small_bytes: int) -> Iter
     for part in parts:
         if group and (max(part.bytes, group[-1].bytes) >= small_bytes or size + part.bytes > MAX_MERGED_BYTES):
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(part)
         size += part.bytes
     if group:
@@ -117,7 +123,8 @@ def _group_small_parts(parts: Iterable[PublishedPart], small_bytes: int) -> Iter
 
 def _find_compaction_start(parts: Sequence[PublishedPart]) -> int:
     """Return the index of the first part that is worth merging with all those after it."""
-    start, size = len(parts), 0
+    start = len(parts)
+    size = 0
     while start and (not size or parts[start - 1].bytes <= max(ALWAYS_COMPACTED_BYTES, 2 * size)):
         start -= 1
         size += parts[start].bytes

@@ -48,7 +48,9 @@ class PartWriter:
         return len(data)
 
     def flush(self) -> None:
-        waiting, self._buffer, self.buffered_bytes = self._buffer, bytearray(), 0
+        waiting = self._buffer
+        self._buffer = bytearray()
+        self.buffered_bytes = 0
         if waiting:
             self.write(waiting)
 

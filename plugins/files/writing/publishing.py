@@ -55,7 +55,8 @@ class RunPublisher:
         self.folder.update_log(self._add_to_log, publishes=True)
 
     def _add_to_log(self, log: PublishLog) -> bool:
-        store, summary = self.folder.store, self.summary
+        store = self.folder.store
+        summary = self.summary
         before = log.select_result()
         if before.is_superseded(summary.generation, summary.run):
             remove_stray_folder(store, summary.run)
@@ -63,7 +64,8 @@ class RunPublisher:
         if (run := self._find_open_run(log)) is None:
             return False
         shards = sorted(set(summary.shards) - run.shards.keys())
-        run.complete, run.replaces = summary.complete, run.replaces or summary.replaces
+        run.replaces = run.replaces or summary.replaces
+        run.complete = summary.complete
         columns = self._add_shards(run, shards)
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
         self._merge_parts(log, run)
@@ -76,7 +78,8 @@ class RunPublisher:
 
     def _find_open_run(self, log: PublishLog) -> PublishedRun | None:
         """Return the entry of the run, which may be new. None: there is nothing to add."""
-        store, summary = self.folder.store, self.summary
+        store = self.folder.store
+        summary = self.summary
         run = log.find_run(store, summary.generation, summary.run)
         if run is None and not is_forgotten_run(store, log, summary.generation, summary.run):
             run = log.add_run(summary.generation, summary.run)
@@ -97,8 +100,10 @@ class RunPublisher:
 
         Raises Retryable if a chain or a part is missing. It was removed, or a network file system does not show it yet.
         """
-        store, summary = self.folder.store, self.summary
-        columns, announced = [run.columns] if run.parts else [], []
+        store = self.folder.store
+        summary = self.summary
+        columns = [run.columns] if run.parts else []
+        announced = []
         with store.cache_folder(get_run_folder(run.run)):
             chains = {chain.folder: chain for chain in list_chains(store, run.run)}
             store.prefetch_folders(chains)
@@ -118,7 +123,8 @@ class RunPublisher:
         return columns or announced
 
     def _require_hidden_parts(self, run: PublishedRun) -> None:
-        store, hidden = self.folder.store, [part for part in run.parts if part.temp]
+        store = self.folder.store
+        hidden = [part for part in run.parts if part.temp]
         present = set(store.list_paths(TEMP_FOLDER, files=True) if hidden else ())
         for part in hidden:
             if not (part.temp in present or store.has_file(part.temp) or store.has_file(part.file)):
@@ -146,7 +152,8 @@ class RunPublisher:
 
     def _discard_superseded_leftovers(self, log: PublishLog) -> None:
         """Remove the superseded runs that were never published, and those that only the manifest still knows."""
-        store, result = self.folder.store, log.select_result()
+        store = self.folder.store
+        result = log.select_result()
         for folder in list_run_folders(store):
             if (opened := read_opened_run(store, folder)) and result.is_superseded(opened.generation, opened.run):
                 log.obsolete_folders.append(folder)
@@ -162,7 +169,8 @@ class RunPublisher:
 
     def _discard_chains(self, log: PublishLog) -> None:
         """Remove the chains that the log has taken over."""
-        store, result = self.folder.store, log.select_result()
+        store = self.folder.store
+        result = log.select_result()
         existing = set(list_run_folders(store)) - set(log.obsolete_folders)
         for run in log.runs:
             if (folder := get_run_folder(run.run)) not in existing:
@@ -183,7 +191,8 @@ class RunPublisher:
 
     def _advance_check(self, log: PublishLog) -> None:
         """Choose the page whose files the next run looks for: one after the other, from new to old."""
-        page, log.next_check = log.next_check or (log.archive.page if log.archive else ""), ""
+        page = log.next_check or (log.archive.page if log.archive else "")
+        log.next_check = ""
         with contextlib.suppress(PageLost):
             if page and (earlier := log.read_page(self.folder.store, page).archive) and earlier.files:
                 log.next_check = earlier.page

@@ -259,7 +259,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         return await self._call_store(self._digest_files)
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        stored, schema = await super().describe_copy(copy), await self._call_store(self._read_newest_schema)
+        stored = await super().describe_copy(copy)
+        schema = await self._call_store(self._read_newest_schema)
         return msgspec.structs.replace(stored, schema=schema, has_columns=bool(schema.fields))
 
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
@@ -387,7 +388,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def _ensure_part(self, folder: str) -> PartWriter:
         """Return the part that takes the records of a partition."""
         if folder not in self._parts:
-            run, shard = to_file_name(self._context.run), to_file_name(self._context.shard)
+            run = to_file_name(self._context.run)
+            shard = to_file_name(self._context.shard)
             number = f"~{len(self._finished)}" if self._finished else ""
             name = f"{run}~{shard}~{format_position(self._position)}{number}{SUFFIXES[self.format][0]}"
             self._parts[folder] = self._create_part_writer(f"{folder}/{name}".lstrip("/"))
@@ -399,10 +401,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         del self._parts[folder]
 
     def _discard_parts(self) -> None:
-        parts, self._parts = self._parts, {}
+        parts = self._parts
+        self._parts = {}
         for part in parts.values():
             part.discard()
-        finished, self._finished = self._finished, []
+        finished = self._finished
+        self._finished = []
         self._store.remove_files([part.temp for part in finished])
 
     # ---- one shard
@@ -430,7 +434,9 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
         `is_new`: this sink has created the folder of the run.
         """
-        store, generation, name = self._store, self._context.generation, self._context.run
+        store = self._store
+        generation = self._context.generation
+        name = self._context.run
         if log.select_result().is_superseded(generation, name):
             remove_stray_folder(store, name)
             raise self._abort_as_superseded()

@@ -73,7 +73,9 @@ def accept_missing_files(store: FileStore, log: PublishLog) -> bool:
     try:
         log.load_pages(store, lambda archive: archive.files)
     except PageLost:
-        log.archive, log.next_check, changed = None, "", True
+        log.archive = None
+        log.next_check = ""
+        changed = True
     lost = {part.file for part in _find_lost_parts(store, log, log.list_visible_parts())}
     for run in log.list_visible_runs():
         run.erased += sum(part.records for part in run.parts if part.file in lost)
@@ -107,18 +109,21 @@ def verify_shards(
 
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
     """Check the manifest and the files against the publish log; see `WritesFiles.verify`."""
-    store, repaired = FolderStore(roots, folder), False
+    store = FolderStore(roots, folder)
+    repaired = False
     log, problems = _check_manifest(store, task)
     if problems and repair:
         written = _repair_manifest(store, task)
         log, left = _check_manifest(store, task)
-        problems, repaired = left or problems, written and not left
+        problems = left or problems
+        repaired = written and not left
     runs = log.list_visible_runs() if log else []
     parts = [part for run in runs for part in run.parts]
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
     unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else ()
     problems += [("part", name, "is in the folder and not in the manifest") for name in sorted(unlisted)]
-    records, size = {run.run: run.records for run in runs}, sum(part.bytes for part in parts)
+    records = {run.run: run.records for run in runs}
+    size = sum(part.bytes for part in parts)
     return FolderReport(folder=folder, runs=records, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
 
 

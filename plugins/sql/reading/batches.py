@@ -30,8 +30,10 @@ class BatchReader(msgspec.Struct, frozen=True):
     async def read_batches(self, context: CollectContext, *, single_page: bool = False) -> AsyncGenerator[Batch, None]:
         """Yield the batches of a shard. If it selects rows, a batch may have no records and only move the position."""
         rows, end, row_filter = prepare_scan(self.db, self.relation, context)
-        rows.guard_page, rows.single_page = self.guard_page or rows.guard_page, single_page
-        position, max_bytes = context.resume, context.batch_bytes if context.accepts_columns else 0
+        rows.guard_page = self.guard_page or rows.guard_page
+        rows.single_page = single_page
+        position = context.resume
+        max_bytes = context.batch_bytes if context.accepts_columns else 0
         low = context.shard.start if position is None else position
         async with contextlib.aclosing(rows.read_slices(low, end, context.batch_records, max_bytes)) as slices:
             async for page, last in slices:
@@ -39,8 +41,10 @@ class BatchReader(msgspec.Struct, frozen=True):
                 if not (context.accepts_columns and _fill_columns(batch, rows, page, row_filter)):
                     records, rejected = rows.convert_page(page)
                     filtered = FilterResult(records) if row_filter is None else row_filter.filter_records(records)
-                    batch.records, batch.rejected = filtered.records, [*rejected, *filtered.rejected]
-                    batch.dropped, batch.max_cursor = filtered.dropped, filtered.max_cursor
+                    batch.records = filtered.records
+                    batch.rejected = [*rejected, *filtered.rejected]
+                    batch.dropped = filtered.dropped
+                    batch.max_cursor = filtered.max_cursor
                     batch.bytes = estimate_bytes(records)
                 yield batch
                 position = last
@@ -64,7 +68,8 @@ def _fill_columns(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: Row
             return False
         limited = row_filter.filter_records(records).max_cursor
         batch.max_cursor = values[-1] if limited is None else limited
-    batch.records, batch.bytes = Columns(table), table.nbytes
+    batch.records = Columns(table)
+    batch.bytes = table.nbytes
     return True
 
 

@@ -113,7 +113,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
         """List the tables that the options select, without those that the task's own sink has created beside them."""
         if self.options.table:
             return [self.options.table]
-        names, own = await db.list_tables(self.options.schema), set[str]()
+        names = await db.list_tables(self.options.schema)
+        own = set[str]()
         if self._task and STATE_TABLE_LIST in names:
             written = (
                 f"SELECT name FROM {db.quote_table(self.options.schema, STATE_TABLE_LIST)} WHERE task = {PLACEHOLDER}"  # noqa: S608
@@ -167,10 +168,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
                 if not context.changes.mirrors:
                     _require_free_names(described, (TABLE, SEQUENCE))
                 if not described.keyless:
-                    rows, size = (
-                        KeysetScan(db, described, described.order),
-                        context.batch_bytes * context.accepts_columns,
-                    )
+                    rows = KeysetScan(db, described, described.order)
+                    size = context.batch_bytes * context.accepts_columns
                     page, following = await rows.read_page(part[0], part[1], context.batch_records, size)
                     rest = None if following is None else [following, part[1]]
                     return self._convert_page(described, rows, page, context)._replace(rest=rest)
@@ -183,7 +182,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
         self, stream: str, selection: RowSelection, context: CollectContext
     ) -> AsyncGenerator[Batch, None]:
         async with self.borrow_connection() as db:
-            table, label = await self._get_relation(db, stream), self.options.stream or stream
+            table = await self._get_relation(db, stream)
+            label = self.options.stream or stream
             reader = read_selection(db, table, selection, context, Batch(label, [], None, None, schema=table.schema))
             async with contextlib.aclosing(reader) as batches:
                 async for batch in batches:

@@ -45,7 +45,8 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
                 code="field",
             )
         return value
-    row_filter, tracker = _make_filter(request, max_time, None), ordering.MaxValue()
+    row_filter = _make_filter(request, max_time, None)
+    tracker = ordering.MaxValue()
     async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
         tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect_row(value) is not None)
     return tracker.to_cursor(text=ordering.is_text_cursor(since.value))
@@ -56,7 +57,9 @@ async def find_boundary_rows(
 ) -> None:
     """Fill `result` with the keys of the rows at the cursor, at the upper bound, and without a usable value."""
     assert request.since is not None
-    column, cursor, bound = relation.get_column(request.since.field), request.since.value, result.bound_group.value
+    column = relation.get_column(request.since.field)
+    cursor = request.since.value
+    bound = result.bound_group.value
 
     async def find_keys(group: KeyGroup) -> KeyList:
         scan = KeysetScan(db, relation, relation.order, [_where_in_group(db, column, group, max_time)])

@@ -39,7 +39,8 @@ class SnapshotScan(scan.KeysetScan):
         count: int,
         max_bytes: int = 0,
     ) -> AsyncGenerator[RowPage, None]:
-        where, max_bytes = join_and(self._where), max_bytes or scan.MAX_PAGE_BYTES
+        where = join_and(self._where)
+        max_bytes = max_bytes or scan.MAX_PAGE_BYTES
         statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
         self._rows = self._checksum = 0
         async with self.guard_page(), self._db.open_cursor(statement, where.values) as fetch:
@@ -58,14 +59,18 @@ class SnapshotScan(scan.KeysetScan):
 
     async def _fetch_page(self, fetch: FetchRows, count: int, max_bytes: int) -> RowPage:
         """Fetch up to `count` rows. The first ones show how many more fit into `max_bytes`."""
-        rows, size, wanted = list[Row](), 0, min(count, scan.FIRST_ROWS)
+        rows = list[Row]()
+        size = 0
+        wanted = min(count, scan.FIRST_ROWS)
         invalid_text = python_values = False
         while wanted > 0 and (part := await fetch(wanted)).rows:
             encoded = _encode_rows(part.rows)
-            self._rows, self._checksum = self._rows + len(part.rows), zlib.crc32(encoded, self._checksum)
+            self._rows = self._rows + len(part.rows)
+            self._checksum = zlib.crc32(encoded, self._checksum)
             rows += part.rows
             size += len(encoded)
-            invalid_text, python_values = invalid_text or part.has_invalid_text, python_values or part.has_python_values
+            invalid_text = invalid_text or part.has_invalid_text
+            python_values = python_values or part.has_python_values
             wanted = min(count - len(rows), MAX_FETCH_ROWS, (max_bytes - size) * len(rows) // size)
         return RowPage(rows, has_invalid_text=invalid_text, has_python_values=python_values)
 

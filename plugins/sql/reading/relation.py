@@ -80,7 +80,8 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
         if irregular and not self.unique:
             order = [replace(key, expression="+" * key.untyped + key.expression) for key in order]
         if index_order and (index := self.key_index) is not None:
-            collations, backwards = dict(index.collations), index.columns[0] in index.descending
+            collations = dict(index.collations)
+            backwards = index.columns[0] in index.descending
             for offset, (name, key) in enumerate(zip(index.columns, order, strict=True)):
                 collate = f" COLLATE {collations[name]}" if name in collations else ""
                 descending = (name in index.descending) != backwards

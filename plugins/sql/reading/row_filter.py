@@ -104,8 +104,13 @@ class RowFilter:
     """Filters the rows that the database cannot filter. `native`: the field's column, if the database compared it."""
 
     def __init__(self, context: CollectContext, native: Column | None, span: ShardSpan) -> None:
-        request, covers, until, max_time = context.request, context.shard.covers, span.until, span.max_time
-        self._native, self._span, self._ranged = native, span, request.range is not None
+        request = context.request
+        covers = context.shard.covers
+        until = span.until
+        max_time = span.max_time
+        self._native = native
+        self._span = span
+        self._ranged = request.range is not None
         self._sinks_deduplicate = request.since is not None and request.since.keyed
         self._since = request.since
         self._reports_dropped = context.shard.key.startswith(FIRST_SHARD)
@@ -116,15 +121,18 @@ class RowFilter:
         bound: Any = None
         try:
             if request.since is not None:
-                self.field, bound = request.since.field, request.since.value
+                self.field = request.since.field
+                bound = request.since.value
                 self._keep = ordering.build_cursor_filter(bound, inclusive=request.since.inclusive)
             elif request.range is not None and covers is not None:
-                self.field, bound = request.range.field, covers[0]
+                self.field = request.range.field
+                bound = covers[0]
                 self._keep = ordering.build_range_filter(*covers)
         except ValueError as error:
             raise Permanent(str(error), code="range") from None
         if bound is None and until is not None:  # a first run: `until` decides which kind of values have a place
-            bound, self._keep = until, self._is_value_comparable
+            bound = until
+            self._keep = self._is_value_comparable
         self._domain = ordering.get_domain(bound)
 
     @property

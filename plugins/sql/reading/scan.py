@@ -189,9 +189,12 @@ class KeysetScan:
         self, low: Position, end: Position, count: int, *, bulk: bool = False
     ) -> tuple[RowPage, Position]:
         """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
-        order, max_bytes = self._keyset.build_order_by(), MAX_PAGE_BYTES * (2 if bulk else 1)  # an estimate may be low
+        # an estimate may be low
+        order = self._keyset.build_order_by()
+        max_bytes = MAX_PAGE_BYTES * (2 if bulk else 1)
         if self._relation.unique:
-            where, suffix = self._where_between(low, end), f"ORDER BY {order} LIMIT {count}"
+            where = self._where_between(low, end)
+            suffix = f"ORDER BY {order} LIMIT {count}"
             is_long = bulk or (low is not None and count > FIRST_ROWS)
             page = await self._run_select(self._select, where, suffix, max_bytes, bulk=bulk, is_long=is_long)
             return page, self._get_position(page.rows[-1]) if page.truncated or len(page.rows) == count else None

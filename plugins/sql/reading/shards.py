@@ -41,7 +41,8 @@ from plugins.sql.reading.scan import KeysetScan, has_row
 
 MIN_ROWS_TO_SHARD = 10_000
 """Rows. A table with fewer is one shard, because more would cost time."""
-IRREGULAR, INDEX_ORDER = "n", "i"
+IRREGULAR = "n"
+INDEX_ORDER = "i"
 """Flags in the key of a shard: the arguments of `Relation.adapt_order`."""
 MIN_INTEGER_KEY = -(2**63)
 """The lowest integer key."""
@@ -99,7 +100,8 @@ async def plan_incremental_shards(
     """Return the shards of an incremental run. Their keys hold only flags. `last_state`: that of the previous run."""
     since = request.since
     assert since is not None
-    column, boundary = relation.get_column(since.field), BoundaryPlan(BoundaryState(), [])
+    column = relation.get_column(since.field)
+    boundary = BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
         rows = BoundaryRows(since, bound.value, last_state)
         await find_boundary_rows(db, relation, request, rows, bound.max_time)
@@ -152,7 +154,8 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
     last_position = await scan.find_edge_position(last=True)
     if last_position is None:
         return [None, None]
-    low, top = _get_first_column(await scan.find_edge_position(last=False)), _get_first_column(last_position)
+    low = _get_first_column(await scan.find_edge_position(last=False))
+    top = _get_first_column(last_position)
     shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
     if shard_count > 1 and await is_too_small_to_shard(db, relation):
         shard_count = 1
@@ -174,7 +177,8 @@ async def is_too_small_to_shard(db: Database, relation: Relation) -> bool:
 
 async def _find_quantiles(db: Database, relation: Relation, shard_count: int) -> list[Position]:
     """Find values of the first column of the key that cut the rows into about equal parts."""
-    keyset, total = Keyset(db, relation.order[:1]), await KeysetScan(db, relation, relation.order).count_rows()
+    keyset = Keyset(db, relation.order[:1])
+    total = await KeysetScan(db, relation, relation.order).count_rows()
     row_number = f"row_number() OVER (ORDER BY {keyset.build_order_by()}) AS place"
     numbered = f"SELECT {relation.order[0].select} AS cut, {row_number} FROM {relation.source}"
     chosen = f"place % {max(1, total // shard_count)} = 0 AND place < {total}"
@@ -188,11 +192,13 @@ def prepare_scan(
     db: Database, relation: Relation, context: CollectContext
 ) -> tuple[KeysetScan, Position, RowFilter | None]:
     """Return the scan of a shard, its last position, and the filter for its rows."""
-    request, shard = context.request, context.shard
+    request = context.request
+    shard = context.shard
     create_scan = SnapshotScan if relation.keyless else KeysetScan
     if (selector := request.range or request.since) is None:
         return create_scan(db, relation, relation.order), shard.end, None
-    span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
+    span = msgspec.convert(shard.end, ShardSpan)
+    column = relation.get_column(selector.field)
     native = is_natively_ordered(column)
     row_filter = RowFilter(context, column if native else None, span)
     if (group := span.group) is not None:
@@ -206,7 +212,9 @@ def prepare_scan(
 
 
 def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
-    is_member, number_row, index = group.build_key_filter(), _build_numbering(), [*relation.columns].index(column.name)
+    is_member = group.build_key_filter()
+    number_row = _build_numbering()
+    index = [*relation.columns].index(column.name)
 
     def is_in_group(key: Position, row: Row) -> bool:
         if group.low is not None and (value := row[index]) is not None:

@@ -33,11 +33,13 @@ from plugins.sql.reading.scan import SeveralPages
 from plugins.sql.reading.shards import is_too_small_to_shard, plan_shards
 from plugins.sql.server import STALL_TIMEOUT
 
-FIRST_POLL, POLL_INTERVAL = 0.05, 1.0
+FIRST_POLL = 0.05
+POLL_INTERVAL = 1.0
 """Seconds between two questions of a holder. They begin short, because most runs end within moments."""
 LOCK_POLL_INTERVAL = 0.25
 """Seconds between two checks whether a statement waits for the locks of a holder."""
-MAX_HOLDERS, MAX_HOLDER_WAIT = 8, 5.0
+MAX_HOLDERS = 8
+MAX_HOLDER_WAIT = 5.0
 """Holders that one worker keeps for the plans on one database, and the seconds that another plan waits for a place.
 Many tasks may be planned long before their shards run, and must not use up the connections of the server.
 """
@@ -47,8 +49,10 @@ class Holder:
     """The open transaction of a snapshot."""
 
     def __init__(self, db: Database, snapshot_id: str) -> None:
-        self.db, self.id = db, snapshot_id
-        self._lock, self._is_open = asyncio.Lock(), True
+        self.db = db
+        self.id = snapshot_id
+        self._lock = asyncio.Lock()
+        self._is_open = True
         self._watcher: asyncio.Task[None] | None = None
         self._locked: set[str] = set()
         """The relations whose locks the transaction has kept."""
@@ -77,7 +81,8 @@ class Holder:
 
     async def _watch_run(self, context: PluginContext) -> None:
         assert context.is_run_reading is not None
-        delay, confirmed = FIRST_POLL, time.monotonic()
+        delay = FIRST_POLL
+        confirmed = time.monotonic()
         try:
             while self._is_open and time.monotonic() - confirmed < STALL_TIMEOUT:
                 with contextlib.suppress(Retryable, TimeoutError):  # the steward may be moving to another node
@@ -102,7 +107,8 @@ class Holder:
             await asyncio.sleep(min(left, LOCK_POLL_INTERVAL))
             with contextlib.suppress(CollectError):
                 if self._locked and await self._is_lock_awaited(context):
-                    self._is_open, self._reason = False, "it gave way to a statement that changes or locks a table"
+                    self._is_open = False
+                    self._reason = "it gave way to a statement that changes or locks a table"
 
     async def _is_lock_awaited(self, context: PluginContext) -> bool:
         other = await connect_database(context, pooled=context.options.query is None)
@@ -160,13 +166,15 @@ class SnapshotPlanner:
     """Plans the tables that one run copies in full. They share a snapshot."""
 
     def __init__(self, context: PluginContext, db: Database) -> None:
-        self._context, self._db = context, db
+        self._context = context
+        self._db = db
         self._versions: Mapping[str, str] | None = None
         self._shared: ShardSnapshot | None = None
 
     async def plan_table(self, table: Relation, request: CollectRequest, tables: int) -> Sequence[ShardPlan]:
         """Return the shards of a table, without their keys. `tables`: how many the run copies in full."""
-        context, db = self._context, self._db
+        context = self._context
+        db = self._db
         whole = replace(request, hints={**request.hints, "shards": 1})
         if tables == 1 and table.keyless:  # it is read in one statement
             return await plan_shards(db, table, request)
@@ -219,7 +227,8 @@ async def read_snapshot_batches(
     """Yield the batches of a shard from its snapshot, if it has one. Raises SnapshotLost."""
     async with contextlib.AsyncExitStack() as stack:
         if snapshot is not None:
-            start, end = None if snapshot.first else context.shard.start, None if snapshot.last else context.shard.end
+            start = None if snapshot.first else context.shard.start
+            end = None if snapshot.last else context.shard.end
             context = replace(context, shard=replace(context.shard, start=start, end=end))
         if snapshot is not None and not snapshot.id:
             if context.interrupted or context.resume is not None:

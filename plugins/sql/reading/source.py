@@ -151,7 +151,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def discover(self) -> list[Stream]:
         """List the tables of the schema."""
-        db, schema = await self._ensure_connected(), self.options.schema
+        db = await self._ensure_connected()
+        schema = self.options.schema
         streams = []
         for name, records in (await db.list_tables(schema)).items():
             try:
@@ -162,7 +163,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
                 streams.append(Stream(name=name, records=records))
                 continue
             if table:
-                fields, key = tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
+                fields = tuple(column.field for column in table.columns.values())
+                key = relation.find_primary_key(table)
                 streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
 
@@ -183,7 +185,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         return int(count) if count < limit else None
 
     async def list_streams(self) -> list[str]:
-        options, db = self.options, await self._ensure_connected()
+        options = self.options
+        db = await self._ensure_connected()
         names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
         if not names:
             raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
@@ -207,7 +210,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         return Stream(name=self.options.stream or table.name, schema=table.schema)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        relations, combined = await self._describe_relations(request.stream), self._combines_tables(request)
+        relations = await self._describe_relations(request.stream)
+        combined = self._combines_tables(request)
         if combined:
             _check_multi_table_request(relations, request)
         else:
@@ -217,7 +221,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
         plans: list[ShardPlan] = []
         for table in relations:
-            irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
+            irregular = await has_irregular_key(db, table)
+            index_order = table.key_index is not None
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
             columns = hash_columns([*table.columns]) if request.mode == "full" else ""
             label = f"-{_make_table_label(table.name)}" if combined else ""
@@ -245,7 +250,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def _find_upper_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
-        db, max_time = await self._ensure_connected(), find_future_limit(self.context.clock())
+        db = await self._ensure_connected()
+        max_time = find_future_limit(self.context.clock())
         values = []
         for table in relations:
             paged = not is_natively_ordered(table.get_column(since.field))  # then the search pages by the key
@@ -285,7 +291,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         table = await self._describe_shard_relation(context)
         require_planned_columns(context.shard, table.name, [*table.columns])
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
-        db, stream = await self._ensure_connected(), self.options.stream or table.name
+        db = await self._ensure_connected()
+        stream = self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
         read = functools.partial(read_snapshot_batches, self.context, BatchReader(db, table, stream, table.schema))
         read_version = functools.partial(read_data_version, db, table)
@@ -322,7 +329,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def _probe_fields(self, table: Relation, request: CollectRequest) -> Schema:
         """Probe the table, unless an earlier incremental run has. A search of all rows in each run would be slow."""
-        key, db = PROBED_FIELDS_KEY.format(table.name), await self._ensure_connected()
+        key = PROBED_FIELDS_KEY.format(table.name)
+        db = await self._ensure_connected()
         if request.since is None or not any(column.fallback for column in table.columns.values()):
             return await probe_fields(db, table)
         if request.since.value is not None:
@@ -349,7 +357,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def _describe_relations(self, stream: str = "") -> list[Relation]:
         """Describe the query or the tables that the options name. `stream`: only this table of the schema."""
-        options, db = self.options, await self._ensure_connected()
+        options = self.options
+        db = await self._ensure_connected()
         if options.query is not None:
             if self.context.read_only:
                 await require_harmless_query(db, options.query)
@@ -365,7 +374,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
 
     async def _describe_shard_relation(self, context: CollectContext) -> Relation:
         """Describe the table or query that a shard reads."""
-        options, db = self.options, await self._ensure_connected()
+        options = self.options
+        db = await self._ensure_connected()
         if not self._combines_tables(context.request):
             return (await self._describe_relations(context.request.stream))[0]
         shard = context.shard.key

@@ -70,7 +70,8 @@ async def plan_staging_check(
         is_filled: Tells whether the run may fill the table with this quoted name.
 
     """
-    table, rules = await schemas.describe_table(name), await schemas.read_write_rules(name)
+    table = await schemas.describe_table(name)
+    rules = await schemas.read_write_rules(name)
     assert table is not None
     keys = await schemas.find_foreign_keys(name, incoming=False)
     checkable = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
@@ -122,9 +123,11 @@ async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: 
     """Find a table with a row that refers to one of the selected rows, and is not itself selected."""
     for key in keys:
         referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
-        text, values = f"({db.quote_columns(key.columns)}) IN ({referenced})", where.values
+        text = f"({db.quote_columns(key.columns)}) IN ({referenced})"
+        values = where.values
         if key.child == key.parent:
-            text, values = f"{text} AND ({where.text}) IS NOT TRUE", values * 2
+            text = f"{text} AND ({where.text}) IS NOT TRUE"
+            values = values * 2
         if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
             return key.child
     return None

@@ -106,7 +106,9 @@ class TableFitter(SinkPart):
         """
         fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
-            table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
+            table = await self.schemas.track_table(plan.table)
+            notices = list[str]()
+            fitted = FittedBatch()
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
@@ -145,7 +147,9 @@ class TableFitter(SinkPart):
 
         NOT NULL is ignored. A native type is only used for a new column: a cast to it could change stored values.
         """
-        db, known, restricted = self.db, index_columns(self.db, table), []
+        db = self.db
+        known = index_columns(self.db, table)
+        restricted = []
         if table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key):
             own = self.schemas.own_rows
             others = f"SELECT 1 FROM {self.schemas.quote_table(plan.table)} WHERE NOT ({own.text}) LIMIT 1"  # noqa: S608
@@ -153,7 +157,8 @@ class TableFitter(SinkPart):
             if is_used and await self.schemas.is_table_current(plan.table):
                 raise build_site_key_error(plan.name, plan.key)
         for field in fields:
-            old, native = known.get(db.fold_case(field.name)), field.native
+            old = known.get(db.fold_case(field.name))
+            native = field.native
             if native and old and db.restrict_declaration(old.declaration) != native[1]:
                 native = db.choose_column(replace(field, native=None)).native
             restricted.append(replace(field, nullable=True, native=native))
@@ -219,7 +224,8 @@ class TableFitter(SinkPart):
         *,
         partial: bool,
     ) -> SchemaEvolution:
-        db, declared = self.db, batch.schema.index_fields()
+        db = self.db
+        declared = batch.schema.index_fields()
         folded = await self.ownership.find_fixed_columns(plan.name)
         fixed = {field.name for field in stored if db.fold_case(field.name) in folded or field.type == types.NULL}
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
@@ -255,10 +261,13 @@ class TableFitter(SinkPart):
         self, plan: TablePlan, table: TableSchema | None, needed: Sequence[Field], declared: Schema, *, partial: bool
     ) -> list[Field]:
         """Return the columns that the table lacks, or must have in another form."""
-        db, known, sources = self.db, index_columns(self.db, table), declared.index_fields()
+        db = self.db
+        known = index_columns(self.db, table)
+        sources = declared.index_fields()
         if table is None:
             return self._list_new_columns(plan, needed, partial=partial)
-        fixed, changes = await self.ownership.find_fixed_columns(plan.name), []
+        fixed = await self.ownership.find_fixed_columns(plan.name)
+        changes = []
         for column in {db.fold_case(column.name): column for column in (*self._list_extra(plan), *needed)}.values():
             old = known.get(db.fold_case(column.name))
             if old is None:
@@ -294,7 +303,8 @@ class TableFitter(SinkPart):
         """Follow the changes of a source's declaration that its type does not show, such as more members or digits."""
         if source is None or source.name in self._overrides or source.type != column.type or column.native is None:
             return column
-        wanted, old = self.db.choose_column(source), column.native[1]
+        wanted = self.db.choose_column(source)
+        old = column.native[1]
         new = wanted.native[1] if wanted.native else old
         if old.startswith(("enum(", "set(")) and old.rpartition(")")[0] != new.rpartition(")")[0]:
             grows = new.startswith(old.rpartition(")")[0] + ",")
@@ -307,7 +317,8 @@ class TableFitter(SinkPart):
 
     def _loosen_declaration(self, column: Field, old: str, new: str) -> Field:
         """Give up a declaration such as `cidr` or `varbinary(4)` once the source has, for one that holds any value."""
-        (old_name, _, old_collation), (new_name, _, collation) = old.partition(" COLLATE "), new.partition(" COLLATE ")
+        (old_name, _, old_collation) = old.partition(" COLLATE ")
+        (new_name, _, collation) = new.partition(" COLLATE ")
         system, general = self.db.choose_column(Field("", column.type)).native or ("", old_name)
         name = old_name if old_name == new_name else general
         gains_characters = collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
@@ -318,10 +329,8 @@ class TableFitter(SinkPart):
         """Choose a decimal instead of a float if the column has integers that a float cannot hold."""
         for name in dict.fromkeys([plan.table, plan.name] if plan.inherits else [plan.table]):
             if await self.schemas.would_round_integers(name, column):
-                exact, start = (
-                    self._choose_column(Field(column.name, types.DECIMAL, column.nullable), ()),
-                    f"column {column.name} ",
-                )
+                exact = self._choose_column(Field(column.name, types.DECIMAL, column.nullable), ())
+                start = f"column {column.name} "
                 notices[:] = [
                     text.replace(" to float64", f" to {exact.type}") if text.startswith(start) else text
                     for text in notices

@@ -44,9 +44,11 @@ from plugins.sql.writing.writer import PendingRecords, ShardWriter
 
 GROUP_TASK = "(several tasks)"
 """Stands for all tasks with a receipt in `_collect_tables`, so that no other task takes the table for its own."""
-MAX_TASKS, MAX_RECORDS = 400, 20_000
+MAX_TASKS = 400
+MAX_RECORDS = 20_000
 """The limits of one transaction."""
-SETUP_DELAY, MAX_SETUP_WAITS = 0.1, 10
+SETUP_DELAY = 0.1
+MAX_SETUP_WAITS = 10
 """How many seconds, and how often, the other tasks wait while a declined one creates the table or a column."""
 IDLE_TIMEOUT = 60.0
 """Seconds after which an unused group is forgotten."""
@@ -104,7 +106,9 @@ class CommitGroup:
     """The tasks of one worker process that have the same sink. `entry`: its key in `context.shared`."""
 
     def __init__(self, context: PluginContext, key: Sequence[str], entry: Hashable) -> None:
-        self._context, self._entry, self._options = context, entry, context.options
+        self._context = context
+        self._entry = entry
+        self._options = context.options
         self._shard = SinkContext(task=GROUP_TASK, run="", shard="", mode="upsert", key=key)
         self._queue: list[_Member] = []
         self._task: asyncio.Task[None] | None = None
@@ -165,8 +169,10 @@ class CommitGroup:
     def _take_members(self) -> list[_Member]:
         count = records = 0
         while count < min(len(self._queue), MAX_TASKS) and records < MAX_RECORDS:
-            count, records = count + 1, records + len(self._queue[count].records)
-        members, self._queue = self._queue[:count], self._queue[count:]
+            records = records + len(self._queue[count].records)
+            count = count + 1
+        members = self._queue[:count]
+        self._queue = self._queue[count:]
         return members
 
     async def _wait_for_setup(self, unfit: list[_Member]) -> None:
@@ -191,7 +197,9 @@ class CommitGroup:
                 return members
             if error.code not in ("value", "refused", "conflict", "type"):
                 raise
-            stored, unfit, half = [], [], len(members) // 2
+            stored = []
+            unfit = []
+            half = len(members) // 2
             for part in (members[:half], members[half:]) if half else ():
                 unfit += await self._commit_members(db, part)
         for member in {*members}.difference(unfit):
@@ -210,7 +218,8 @@ class CommitGroup:
             with contextlib.suppress(RecordError):
                 if member.run.context.task not in known and writer.validate_records(member.records):
                     shapes.setdefault(member.shape, []).append(member)
-        receipts, unfit = dict[_Member, str](), list[_Member]()
+        receipts = dict[_Member, str]()
+        unfit = list[_Member]()
         for alike in shapes.values():
             if (fields := await self._write_records(writer, alike)) is None:
                 unfit += alike
@@ -229,7 +238,8 @@ class CommitGroup:
             await state.upsert_row(TABLES, {"run": "", "name": options.table, "staging": ""}, "run", "name")
         version = await db.read_table_version(options.schema, options.table)
         if version is None or version != self._version:
-            self._schemas, self._version = SchemaManager(db, self._context, may_alter=False), version
+            self._schemas = SchemaManager(db, self._context, may_alter=False)
+            self._version = version
         self._schemas.use_database(db)
         if await self._schemas.describe_table(options.table) is None:
             return None
@@ -249,7 +259,8 @@ class CommitGroup:
 
     async def _write_records(self, writer: ShardWriter, members: list[_Member]) -> list[str] | None:
         """Upsert the records of tasks of one shape, and return their fields. None: the table would have to change."""
-        name, pending = self._options.table, PendingRecords()
+        name = self._options.table
+        pending = PendingRecords()
         for member in members:
             pending.add_batch(Batch("", member.records, None, None, schema=member.shape[1]))
         try:
@@ -267,7 +278,8 @@ class CommitGroup:
 
 async def _find_known_tasks(db: Database, state: StateTables, target: str, tasks: Sequence[str]) -> set[str]:
     """Find the tasks that have state at this target. `GROUP_TASK` is among them if it is registered."""
-    names, values = state.quoted_names, (target, *tasks, GROUP_TASK)
+    names = state.quoted_names
+    values = (target, *tasks, GROUP_TASK)
     where = f"WHERE target = {PLACEHOLDER} AND task IN ({', '.join(PLACEHOLDER * (len(tasks) + 1))})"
     statement = (
         f"SELECT task FROM {names[IDENTITIES]} {where} UNION ALL "
@@ -287,6 +299,7 @@ async def _insert_receipts(db: Database, state: StateTables, target: str, receip
 
 
 def _build_receipt(member: _Member, fields: list[str]) -> Receipt:
-    run, context = member.run, member.run.context
+    run = member.run
+    context = member.run.context
     shards = {context.shard: (run.position, len(member.records))} | ({"plan": (run.plan, 0)} if run.plan else {})
     return Receipt(run.identity, context.generation, context.run, shards, fields)

@@ -46,7 +46,8 @@ from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import MAX_REFUSALS, RefusedWrite, TableWrite, name_staging_table
 from plugins.tables.sites import build_lost_rows_error
 
-MAX_RECORDS, MAX_BYTES = 60_000, 32 << 20
+MAX_RECORDS = 60_000
+MAX_BYTES = 32 << 20
 """What the mirror holds in memory: more than one window of the log."""
 MAX_COUNTED_ROWS = 1000
 """The rows that a commit of a site counts in each table that it has changed."""
@@ -97,7 +98,8 @@ class Mirror(SinkPart):
             return
         target = _Target(name, step.load)
         key = await self._find_stored_key(self._name_table(target)) if step.action else batch.schema.key
-        writer, steps = await self._choose_writer(target, step, key), self._steps.setdefault(target, [])
+        writer = await self._choose_writer(target, step, key)
+        steps = self._steps.setdefault(target, [])
         records = batch.records
         if step.action or isinstance(records, Columns) or not records or records[0].get(CHANGE) == "read":
             steps.append((writer, replace(batch)))
@@ -110,7 +112,8 @@ class Mirror(SinkPart):
                 writer.validate_records(records)
                 raise
             steps += [] if changes is last else [(writer, changes)]
-            self._changes, self._size = self._changes + len(records), self._size + batch.bytes
+            self._changes = self._changes + len(records)
+            self._size = self._size + batch.bytes
         self._held += len(records)
 
     def _name_table(self, target: _Target) -> str:
@@ -182,7 +185,11 @@ class Mirror(SinkPart):
         for writer in self._writers.values():
             writer.report_changed_values()
             writer.copies = []
-        self._steps, self._swaps, self._held, self._changes, self._size = {}, {}, 0, 0, 0
+        self._steps = {}
+        self._swaps = {}
+        self._held = 0
+        self._changes = 0
+        self._size = 0
 
     async def _write_steps(self, expected: Position, *, search: bool = True) -> list[RefusedWrite]:
         """Write all steps, or none if rows are refused. `search`: find each of these; see `ShardWriter.write`."""
@@ -238,7 +245,8 @@ class Mirror(SinkPart):
         return first + rest
 
     async def _prepare_target(self, target: _Target, *, columnar: bool) -> _Writes:
-        name, steps = target.name, self._steps[target]
+        name = target.name
+        steps = self._steps[target]
         is_truncated = any(isinstance(step, Batch) and step.change and step.change.action for _, step in steps)
         if self.schemas.site and not (target.load or is_truncated):
             await self._require_site_rows(name)
@@ -322,7 +330,8 @@ class Mirror(SinkPart):
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
         if self.db.transactional_ddl:
             await self._drop_staging_tables()
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         assert transaction is not None
         await transaction.aclose()
         if not self.db.transactional_ddl:
@@ -333,7 +342,8 @@ class Mirror(SinkPart):
 
     async def roll_back(self) -> None:
         """End the open transaction, if there is one."""
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is not None:
             with contextlib.suppress(CollectError):
                 await transaction.__aexit__(PositionMoved, PositionMoved(None), None)
@@ -432,7 +442,8 @@ class Mirror(SinkPart):
 
     async def _drop_column(self, name: str, column: str) -> None:
         report = self.schemas.context.report_schema_change
-        table, quoted = self.schemas.quote_table(name), self.db.quote_name(column)
+        table = self.schemas.quote_table(name)
+        quoted = self.db.quote_name(column)
         try:
             await self.db.execute(f"ALTER TABLE {table} DROP COLUMN {quoted}")
             report(f"column {column} of table {name} was dropped, as in the source")

@@ -44,7 +44,9 @@ class NetChanges:
 
     def add_records(self, records: Sequence[Record]) -> None:
         """Raises KeyError or TypeError, before it adds any, if a record has no usable key."""
-        rows, deleted, key = self.rows, self.deleted, self.schema.key
+        rows = self.rows
+        deleted = self.deleted
+        key = self.schema.key
         keys = [*map(operator.itemgetter(*key), records)] if key else range(self._count, self._count + len(records))
         hash(tuple(keys))
         self._count += len(records)
@@ -128,7 +130,9 @@ class ChangeWriter(ShardWriter):
 
     async def prepare_changes(self, name: str, changes: NetChanges) -> list[TableWrite]:
         """Return the writes for changes, in their order. Call it outside of transactions."""
-        schema, rows, deleted = changes.schema, [*changes.rows.values()], [*changes.deleted.values()]
+        schema = changes.schema
+        rows = [*changes.rows.values()]
+        deleted = [*changes.deleted.values()]
         if not self._key and self.on_delete != "delete":  # no row can be marked, so the deletes are kept as rows
             merged = changes.rows | changes.deleted
             return await self._prepare_rows(name, self._copy_batch(schema, [merged[index] for index in sorted(merged)]))
@@ -194,7 +198,9 @@ class ChangeWriter(ShardWriter):
 
     async def remove_rows(self, table: str, where: SqlCondition) -> None:
         """Delete or mark some rows of a table, as `on_delete` says."""
-        db, quoted, columns = self.db, self.schemas.quote_table(table), await self.schemas.describe_columns(table)
+        db = self.db
+        quoted = self.schemas.quote_table(table)
+        columns = await self.schemas.describe_columns(table)
         if not columns:
             return
         where = join_and([self.schemas.own_rows, where])
@@ -207,7 +213,8 @@ class ChangeWriter(ShardWriter):
             await db.execute(f"UPDATE {quoted} SET {CHANGE} = 'delete' WHERE {where.text}", *where.values)
 
     async def _keep_moved_rows(self, write: RowMove) -> None:
-        db, table = self.db, self.schemas.quote_table(self.get_table(write.name))
+        db = self.db
+        table = self.schemas.quote_table(self.get_table(write.name))
         await self._create_scratch_table(MOVED_ROWS, f"* FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
@@ -240,7 +247,8 @@ class ChangeWriter(ShardWriter):
         if not isinstance(write, RowUpdate):
             await super()._apply_insert(write)
             return
-        db, table = self.db, self.schemas.quote_table(self.get_table(write.name))
+        db = self.db
+        table = self.schemas.quote_table(self.get_table(write.name))
         key_columns, keys = await self._encode_fields(write, self._key)
         if _ORIGIN + self._key[0] in write.values:
             _, origins = await self._encode_fields(write, self._key, _ORIGIN)
@@ -258,8 +266,10 @@ class ChangeWriter(ShardWriter):
 
     async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
         """Copy rows from `MOVED_ROWS` to their new keys. Each of the `moves` has the old key, and then the new one."""
-        db, table = self.db, self.schemas.quote_table(self.get_table(name))
-        generated, key_names = (await self.schemas.read_write_rules(name)).generated, [column.name for column in key]
+        db = self.db
+        table = self.schemas.quote_table(self.get_table(name))
+        generated = (await self.schemas.read_write_rules(name)).generated
+        key_names = [column.name for column in key]
         stored = (await self.schemas.describe_columns(self.get_table(name))).values()
         others = [column.name for column in stored if column.name not in generated and column.name not in key_names]
         names = [*key_names, *others]

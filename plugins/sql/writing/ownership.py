@@ -60,7 +60,8 @@ class TableOwnership(SinkPart):
 
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
-        db, table = self.db, self.schemas.quote_table(CLAIMS_TABLE)
+        db = self.db
+        table = self.schemas.quote_table(CLAIMS_TABLE)
         columns = ", ".join(f"{db.quote_name(field)} {db.types['name']}" for field in _FIELDS)
         create = f"CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY ({db.quote_columns(_FIELDS)}))"
         try:

@@ -37,7 +37,8 @@ class SqlPublisher(SinkPart):
     on_delete: OnDelete
 
     async def publish(self) -> None:
-        run, state = self.run, self.state
+        run = self.run
+        state = self.state
         async with self.db.combine_statements():
             tables = await state.select_rows(TABLES, "name, staging", run=run.run)
             await self.ownership.refresh_claims()
@@ -60,7 +61,8 @@ class SqlPublisher(SinkPart):
         await self.drop_leftovers(leftovers)
 
     async def _prepare_tables(self, tables: Sequence[Row]) -> None:
-        run, state = self.run, self.state
+        run = self.run
+        state = self.state
         last = await state.read_last_published_run(run.generation) if any(staging for _, staging in tables) else None
         starts_over = last is not None and last[0] != run.generation
         starts_over = starts_over and decide_publication(run, last) is Publication.REPLACE
@@ -86,7 +88,8 @@ class SqlPublisher(SinkPart):
 
         A complete run that replaces also empties the tables that earlier runs have filled and that got no record now.
         """
-        run, names = self.run, {name for name, staging in tables if staging}
+        run = self.run
+        names = {name for name, staging in tables if staging}
         where, values = self.state.build_where(run=run.run, published=MOVING)
         shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
         left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()

@@ -65,10 +65,12 @@ class TableCopy(SinkPart):
                 f'on_delete = "delete" in the sink, and {refresh}',
                 code="not-comparable",
             )
-        table, columns = await self.schemas.describe_table(self.name), await self.schemas.describe_columns(self.name)
+        table = await self.schemas.describe_table(self.name)
+        columns = await self.schemas.describe_columns(self.name)
         if table is None:
             return replace(stored, seeks=True, repair_obstacle=f"table {self.name!r} does not exist; {refresh}")
-        written, is_shared = set[str](), False
+        written = set[str]()
+        is_shared = False
         if await self.schemas.describe_table(CLAIMS_TABLE) is not None:
             await self.ownership.refresh_claims()
             written = self.ownership.get_claimed_columns(self.name, TableClaim.WROTE)
@@ -91,7 +93,8 @@ class TableCopy(SinkPart):
 
     async def _find_key_columns(self) -> list[Column]:
         """Return the columns of the key; none if one of them is missing."""
-        columns, names = await self.schemas.describe_columns(self.name), [*map(self.db.fold_case, self.copy.key)]
+        columns = await self.schemas.describe_columns(self.name)
+        names = [*map(self.db.fold_case, self.copy.key)]
         return [columns[name] for name in names] if {*names} <= columns.keys() else []
 
     # ---- reading
@@ -105,7 +108,8 @@ class TableCopy(SinkPart):
         table = table.read_exactly(self.db, Schema(), lambda *_: None, typed=True)
         is_paged = table.unique_with_nulls and not any(key.max_length for key in table.order)
         table = table.adapt_order(irregular=False, index_order=True)
-        live, columns = await self._select_live_rows(), [*table.columns.values()]
+        live = await self._select_live_rows()
+        columns = [*table.columns.values()]
         for selected in await self._select_rows(selection):
             scan = (KeysetScan if is_paged else SnapshotScan)(self.db, table, table.order, [*live, selected])
             scan.is_dense = selection.keys is None
@@ -137,7 +141,9 @@ class TableCopy(SinkPart):
             return self._match_keys(key, selection.keys)
         if not key or key[0].value_type.kind not in types.INTEGER_RANGES:
             return [join_and([])]
-        name, above, up_to = key[0].quoted, selection.above, selection.up_to
+        name = key[0].quoted
+        above = selection.above
+        up_to = selection.up_to
         limits = [
             SqlCondition(f"{name} {test} {bound:d}")
             for test, bound in ((">", above), ("<=", up_to))
@@ -170,7 +176,9 @@ class TableCopy(SinkPart):
 
     async def repair_rows(self, repair: Repair) -> bool:
         """See `Repairable.repair_copy`. Without a unique index on the key, rows are deleted and inserted again."""
-        db, key, table = self.db, await self._find_key_columns(), await self.schemas.describe_table(self.name)
+        db = self.db
+        key = await self._find_key_columns()
+        table = await self.schemas.describe_table(self.name)
         assert table is not None
         is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])
         targets, run = await self._find_targets()
@@ -192,7 +200,8 @@ class TableCopy(SinkPart):
 
     async def _find_targets(self) -> tuple[SqlCondition, str]:
         """Select the targets under which the task fills the table. Also return the latest run."""
-        names, task = self.state.quoted_names, self.copy.task
+        names = self.state.quoted_names
+        task = self.copy.task
         statement = f"SELECT target, run FROM {names[TABLES]} WHERE task = {PLACEHOLDER} AND name = {PLACEHOLDER}"
         rows = await self.db.fetch_rows(statement, task, self.name)
         targets = sorted({self.state.target, *(target for target, _ in rows)})
@@ -230,7 +239,8 @@ class TableCopy(SinkPart):
         return Permanent(f"table {self.name!r} refuses a row of the repair: {reason}", code="not-repairable")
 
     async def _remove_rows(self, key: Sequence[Column], keys: Sequence[Sequence[Any]], on_delete: OnDelete) -> None:
-        db, table = self.db, self.schemas.quote_table(self.name)
+        db = self.db
+        table = self.schemas.quote_table(self.name)
         for where in self._match_keys(key, keys):
             if on_delete == "delete":
                 [[count]] = await db.fetch_rows(f"SELECT count(*) FROM {table} WHERE {where.text}", *where.values)

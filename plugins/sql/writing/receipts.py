@@ -46,7 +46,9 @@ async def expand_receipt(ownership: TableOwnership, table: str) -> None:
 
 
 async def _write_state(ownership: TableOwnership, table: str, receipt: Receipt) -> None:
-    state, run, generation = ownership.state, receipt.run, receipt.generation
+    state = ownership.state
+    run = receipt.run
+    generation = receipt.generation
     published = {"generation": generation, "run": run, "published_generation": generation, "published": run}
     await state.upsert_row(TARGETS, published)
     for shard, (position, records) in receipt.shards.items():

@@ -178,7 +178,9 @@ class SchemaManager:
         if not self.may_alter:
             raise Permanent(f"table {name}: would have to be changed", code="column")
         self.check_column_names(name, [column.name for column in columns])
-        db, quoted_name, known = self._db, self.quote_table(name), index_columns(self._db, table)
+        db = self._db
+        quoted_name = self.quote_table(name)
+        known = index_columns(self._db, table)
         try:
             if table is None:
                 await db.execute(self._build_create_table(name, columns, key))
@@ -283,7 +285,8 @@ class SchemaManager:
     async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
         table = await self.track_table(name)
-        known, columns = await self.describe_columns(keyed_table), index_columns(self._db, table)
+        known = await self.describe_columns(keyed_table)
+        columns = index_columns(self._db, table)
         wanted = {field: known[field] for field in map(self._db.fold_case, key)}
         wider = [
             replace(column.field, name=columns[field].name)
@@ -300,7 +303,8 @@ class SchemaManager:
             await self.change_table(name, table, wider)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
-            quoted_name, listed = self.quote_table(name), self._db.quote_columns(key)
+            quoted_name = self.quote_table(name)
+            listed = self._db.quote_columns(key)
             text = f"'{'x' * MAX_NAME_LENGTH}' AS {self._db.quote_name(extra)}"
             create = (
                 f"CREATE TABLE IF NOT EXISTS {quoted_name} AS "

@@ -24,7 +24,8 @@ async def commit_and_publish(
     writer: ShardWriter, publisher: SqlPublisher, pending: Mapping[str, PendingRecords], to: Checkpoint
 ) -> bool:
     """See `CommitsAndPublishes`. `pending`: the records for each table. The run must not delete any rows."""
-    db, schemas = writer.db, writer.schemas
+    db = writer.db
+    schemas = writer.schemas
     await db.enforce_constraints()
     schemas.may_alter = False
     try:
@@ -45,7 +46,10 @@ async def _store_run(
     writer: ShardWriter, publisher: SqlPublisher, pending: Mapping[str, PendingRecords], to: Checkpoint
 ) -> Sequence[Row] | None:
     """Return the result of `record_publication`, or None if the run cannot be published in this way."""
-    db, state, context, direct = writer.db, writer.state, writer.context, writer.bypass_staging()
+    db = writer.db
+    state = writer.state
+    context = writer.context
+    direct = writer.bypass_staging()
     writes = [write for name, records in pending.items() for write in await direct.prepare_writes(name, records)]
     async with db.transaction():
         publication = decide_publication(publisher.run, await state.read_last_published_run())

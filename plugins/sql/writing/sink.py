@@ -283,7 +283,8 @@ class SqlSink(
             return
         if not self._count and is_same_position(to.position, expected):
             return
-        conflicts, search = 0, False
+        conflicts = 0
+        search = False
         while True:
             try:
                 await self._try_commit(expected, to, search=search)
@@ -337,7 +338,8 @@ class SqlSink(
         return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
 
     async def read_content(self, task: str) -> SinkContent:
-        schema, name = self.options.schema, self.options.table
+        schema = self.options.schema
+        name = self.options.table
         if (path := self.options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             return SinkContent()
         db = await connect_database(self.context, allow_hidden_rows=True)
@@ -348,7 +350,8 @@ class SqlSink(
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)
         finally:
             await db.close()
-        history, ownership = await self.read_history(task), self._ownership
+        history = await self.read_history(task)
+        ownership = self._ownership
         is_own = ownership.has_claim(name, TableClaim.PUBLISHED) and not await self._verifier.has_other_count(name)
         is_own = is_own and not await ownership.has_added_values(name)
         is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_own)
@@ -393,13 +396,15 @@ class SqlSink(
     @contextlib.asynccontextmanager
     async def _open_copy(self, copy: CopyContext, *, writes: bool = False) -> AsyncGenerator[TableCopy | None, None]:
         """Connect without creating anything. None: the file of the database is missing."""
-        options, name = self.options, self._name_table(Batch(copy.stream, [], None, None))
+        options = self.options
+        name = self._name_table(Batch(copy.stream, [], None, None))
         if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
             yield None
             return
         db = await connect_database(self.context, target=f"{options.schema or ''}.{name}" if writes else "")
         try:
-            state, schemas = StateTables(db, options.schema, copy.task, name), SchemaManager(db, self.context)
+            state = StateTables(db, options.schema, copy.task, name)
+            schemas = SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
             yield TableCopy(
                 db, state, schemas, ownership, copy, name, choose_on_delete(options.on_delete, changes=copy.changes)
@@ -415,7 +420,8 @@ class SqlSink(
     async def discard_unpublished(self, task: str) -> None:
         if not (await self.read_content(task)).history.identity:
             return
-        db, state = await self._ensure_connected(task), self._state
+        db = await self._ensure_connected(task)
+        state = self._state
         for run, name, staging in await state.select_rows(TABLES, "run, name, staging"):
             if staging and not await state.select_rows(POSITIONS, "shard", run=run, published=PUBLISHED):
                 await self._ownership.drop_staging_table(name, staging)
@@ -533,7 +539,9 @@ class SqlSink(
         A search excludes the other shards. MySQL keeps the locks of statements that were undone, and these would make
         the shards wait for each other.
         """
-        context, state, db = self._context, self._state, await self._ensure_connected(self._context.task)
+        context = self._context
+        state = self._state
+        db = await self._ensure_connected(self._context.task)
         self._writer.forget_changed_values()
         writes = [
             write
@@ -554,7 +562,8 @@ class SqlSink(
 
     def _discard_refused_records(self, refusals: Sequence[RecordError]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""
-        reasons, errors = {id(error.record): error for error in refusals}, []
+        reasons = {id(error.record): error for error in refusals}
+        errors = []
         for batch in (batch for pending in self._pending.values() for batch in pending.batches):
             if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
                 batch.records = [record for record in batch.records if id(record) not in reasons]
@@ -563,7 +572,10 @@ class SqlSink(
         return RecordsRefused(errors)
 
     def _clear_pending_records(self) -> None:
-        self._pending, self._count, self._bulk_count, self._size = {}, 0, 0, 0
+        self._pending = {}
+        self._count = 0
+        self._bulk_count = 0
+        self._size = 0
 
 
 class _RolledBack(Exception):

@@ -22,7 +22,8 @@ from plugins.tables.sites import build_collation_error, name_main_task
 
 async def admit_site(ownership: TableOwnership, name: str) -> None:
     """Raise Permanent if this site must not write into a table."""
-    db, schemas = ownership.db, ownership.schemas
+    db = ownership.db
+    schemas = ownership.schemas
     schemas.check_column_names(name, ())
     if await schemas.describe_table(name) is not None:  # raises if the table has no column for the site
         own = schemas.own_rows
@@ -47,7 +48,8 @@ def check_site_key(key: Sequence[str]) -> None:
 
 def check_site_batch(batch: Batch) -> None:
     """Refuse the names that could stand for the column of the site, or for a column of the sink's own."""
-    records, load = batch.records, batch.change.load if batch.change else ""
+    records = batch.records
+    load = batch.change.load if batch.change else ""
     check_site_key(batch.schema.key)
     if len(load) > MAX_NAME_LENGTH or not load.isprintable():
         raise Permanent(f"{load!r:.200} is not a valid id for a load", code="value")

@@ -33,7 +33,8 @@ from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
 TARGETS = "_collect_targets"
 POSITIONS = "_collect_positions"
 TABLES = STATE_TABLE_LIST
-COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
+COUNTS = "_collect_counts"
+IDENTITIES = "_collect_identities"
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
     f"published {{name}}, state_format {{integer}} DEFAULT {STATE_FORMAT}, PRIMARY KEY (task, target)",
@@ -61,7 +62,8 @@ class StateTables:
     """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
 
     def __init__(self, db: Database, schema: str | None, task: str, target: str, *, site: str = "") -> None:
-        self._db, self._site = db, site
+        self._db = db
+        self._site = site
         self._schema = schema
         self.target = target
         self._scope = {"task": task, "target": target}
@@ -116,10 +118,13 @@ class StateTables:
         """
         if not generation:
             return None
-        task, target = self._scope["task"], self._scope["target"]
-        where, values = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}", [task, target]
+        task = self._scope["task"]
+        target = self._scope["target"]
+        where = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}"
+        values = [task, target]
         if STREAM_PLACEHOLDER not in target:
-            where, values = f"{where} AND name = {PLACEHOLDER}", [*values, target]
+            where = f"{where} AND name = {PLACEHOLDER}"
+            values = [*values, target]
         published = f"SELECT target FROM {self.quoted_names[TARGETS]} WHERE task = {PLACEHOLDER} AND published <> ''"
         statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
         return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None

@@ -23,7 +23,8 @@ async def plan_swap(
 
     It is also standalone if the run starts over in a table of the task's own, because it must not get the old types.
     """
-    db, schemas = ownership.db, ownership.schemas
+    db = ownership.db
+    schemas = ownership.schemas
     exists = await schemas.describe_table(staging) is not None
     await ownership.refresh_claims(name)
     if read_standalone_key(ownership, name, staging) is not None:
@@ -60,7 +61,8 @@ async def is_swappable(ownership: TableOwnership, name: str) -> bool:
 
 async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequence[str]) -> bool:
     """Put a standalone staging table in the place of the user's table, if that is safe. Needs a transaction."""
-    db, schemas = ownership.db, ownership.schemas
+    db = ownership.db
+    schemas = ownership.schemas
     schemas.forget_table(name)
     exists = await schemas.describe_table(name) is not None
     if exists and not (await is_swappable(ownership, name) and await db.wait_for_readers()):
@@ -76,7 +78,8 @@ async def try_swap(ownership: TableOwnership, name: str, staging: str, key: Sequ
 
 async def add_primary_key(ownership: TableOwnership, name: str, key: Sequence[str]) -> Permanent | None:
     """Give a table a primary key, unless it has one. Returns the error if its rows do not allow that."""
-    db, table = ownership.db, await ownership.schemas.describe_table(name)
+    db = ownership.db
+    table = await ownership.schemas.describe_table(name)
     if not key or table is None or table.primary_key:
         return None
     try:

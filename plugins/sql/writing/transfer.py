@@ -87,7 +87,8 @@ class RowTransfer:
     async def _fit_table(self, name: str) -> None:
         """Create or change a table of the user to hold its staged rows."""
         for _ in range(MAX_ALTER_ATTEMPTS):
-            table, staged = await self._schemas.track_table(name), [column.field for column in self._staged[name][1]]
+            table = await self._schemas.track_table(name)
+            staged = [column.field for column in self._staged[name][1]]
             if (
                 table
                 and self.starts_over
@@ -105,7 +106,8 @@ class RowTransfer:
 
     async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
         """Return the staged columns that the table lacks, or has in a narrower form."""
-        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        existing = await self._schemas.describe_columns(name)
+        fixed = await self._ownership.find_fixed_columns(name)
         changes = []
         for column in staged:
             field = self._db.fold_case(column.name)
@@ -130,8 +132,10 @@ class RowTransfer:
 
     async def _plan_redefinition(self, name: str, staged: Sequence[Field]) -> None:
         """Note the types and the key that a table of the task's own must get, because the task starts over."""
-        db, new = self._db, {self._db.fold_case(column.name): column for column in staged}
-        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        db = self._db
+        new = {self._db.fold_case(column.name): column for column in staged}
+        existing = await self._schemas.describe_columns(name)
+        fixed = await self._ownership.find_fixed_columns(name)
         key = None if await self._list_key_fields(name) == [*map(db.fold_case, self._keys[name])] else self._keys[name]
         columns = [
             replace(column, name=old.name)
@@ -153,7 +157,8 @@ class RowTransfer:
         A copy with the new types and the new rows takes the place of the table in one step. The transaction then
         replaces these rows by themselves, so a crash at any point leaves a table that a repeated publish completes.
         """
-        db, schemas = self._db, self._schemas
+        db = self._db
+        schemas = self._schemas
         for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
             staging, columns = self._staged[name]
             references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
@@ -163,15 +168,14 @@ class RowTransfer:
                     "run the task, and create them again",
                     code="schema-changed",
                 )
-            new, old = f"{staging}_new", f"{staging}_old"
+            new = f"{staging}_new"
+            old = f"{staging}_old"
             target, copy, gone = map(schemas.quote_table, (name, new, old))
             await db.execute(f"DROP TABLE IF EXISTS {copy}, {gone}")
             await db.execute(f"CREATE TABLE {copy} LIKE {target}")
             await schemas.alter_table(new, await self._describe_existing_table(name), change)
-            listed, rows = (
-                db.quote_columns(column.name for column in columns),
-                self._build_staged_from_clause(name, shards),
-            )
+            listed = db.quote_columns(column.name for column in columns)
+            rows = self._build_staged_from_clause(name, shards)
             await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
             await db.execute(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
             await schemas.drop_table(old)
@@ -221,7 +225,8 @@ class RowTransfer:
 
     async def _try_redefine_table(self, name: str, keys: Sequence[ForeignKey], *, upserts: bool) -> bool:
         """Empty a table and give it its new types. Returns False if that is not possible, but the old ones will do."""
-        change, table = self._redefined[name], await self._describe_existing_table(name)
+        change = self._redefined[name]
+        table = await self._describe_existing_table(name)
         if change.key and self._db.swaps_tables and not upserts:
             change = change._replace(key=())  # see `add_missing_keys`
         try:
@@ -245,10 +250,8 @@ class RowTransfer:
 
     async def sweep_missing_rows(self, names: Sequence[str], run: RunSummary, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
-        own, key_names = (
-            self._schemas.own_rows,
-            {name: name_key_table(self._ownership, name, run.key) for name in names},
-        )
+        own = self._schemas.own_rows
+        key_names = {name: name_key_table(self._ownership, name, run.key) for name in names}
         key_tables = {name: table for name in names if (table := await self._schemas.describe_table(key_names[name]))}
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
         for name, references in reversed((await find_incoming_foreign_keys(self._schemas, existing)).items()):
@@ -276,10 +279,12 @@ class RowTransfer:
         Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
         columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
         """
-        quoted_name, where = self._schemas.quote_table(table), self._schemas.own_rows
+        quoted_name = self._schemas.quote_table(table)
+        where = self._schemas.own_rows
         key = await self._choose_merge_key(table, keys) if table in self._staged else ()
         if key:
-            columns, same = await self._match_columns(table), []
+            columns = await self._match_columns(table)
+            same = []
             for field in {*key, *(column for foreign_key in keys for column in foreign_key.referenced)} & {*columns}:
                 pair = (f"staged.{columns[field].quoted}", f"{quoted_name}.{self._db.quote_name(field)}")
                 same.append(" = ".join(pair))
@@ -296,7 +301,8 @@ class RowTransfer:
 
         With a second unique index, two rows could not swap their values in place. So only a reference justifies that.
         """
-        table, rules = await self._schemas.describe_table(name), await self._schemas.read_write_rules(name)
+        table = await self._schemas.describe_table(name)
+        rules = await self._schemas.read_write_rules(name)
         assert table is not None
         own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
         own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
@@ -310,7 +316,8 @@ class RowTransfer:
 
     async def _insert_staged_rows(self, table: str, shards: SqlCondition, key: Sequence[str]) -> None:
         """Copy the staged rows. With a `key`, update the rows that have it already."""
-        db, columns = self._db, await self._match_columns(table)
+        db = self._db
+        columns = await self._match_columns(table)
         aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(columns.values()))
         rows = f"SELECT * FROM (SELECT {aliased} {self._build_staged_from_clause(table, shards)}) AS moved WHERE 1 = 1"
         frozen = (await self._schemas.read_write_rules(table)).frozen
@@ -338,9 +345,12 @@ class RowTransfer:
 
 async def erase_rows(ownership: TableOwnership, erasure: Erasure) -> int:
     """Delete records from the tables, the staging tables and the lists of keys. Returns the number of rows."""
-    db, state, schemas = ownership.db, ownership.state, ownership.schemas
+    db = ownership.db
+    state = ownership.state
+    schemas = ownership.schemas
     tables = await state.select_rows(TABLES, "name, staging")
-    key_tables, total = {name_key_table(ownership, name) for name, _ in tables}, 0
+    key_tables = {name_key_table(ownership, name) for name, _ in tables}
+    total = 0
     for name in sorted(key_tables | {name for row in tables for name in row if name}):
         if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
             continue

@@ -137,7 +137,8 @@ class SqlVerifier(SinkPart):
         return [name for name in names if await self.schemas.describe_table(name)]
 
     async def _count_staged_rows(self, staging_tables: Sequence[str]) -> Counter[str]:
-        column, counts = self.db.quote_name(SHARD_COLUMN), Counter[str]()
+        column = self.db.quote_name(SHARD_COLUMN)
+        counts = Counter[str]()
         for table in staging_tables:
             for shard, count in await self.db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count

@@ -186,7 +186,8 @@ class ShardWriter(SinkPart):
     async def open_destination(self, name: str) -> Destination:
         """Return the table that this run fills for a table of the user. Raises Permanent if another task owns it."""
         if name not in self._destinations:
-            task, run = self.context.task, self.context.run
+            task = self.context.task
+            run = self.context.run
             staging = name_staging_table(task, run, name) if self.staged else ""
             self.schemas.check_column_names(name, ())
             if self._key and not self.schemas.site:
@@ -217,7 +218,8 @@ class ShardWriter(SinkPart):
 
         `columnar`: `Columns` may be written as they are. Raises RecordsRefused for records that do not fit.
         """
-        destination, before = await self.open_destination(name), self._changed_values
+        destination = await self.open_destination(name)
+        before = self._changed_values
         while True:
             self._changed_values = before.copy()
             writes = [
@@ -277,7 +279,8 @@ class ShardWriter(SinkPart):
             elif error := await self._try_write(write, undo=False):
                 return [RefusedWrite(write, error)]
         while 0 < len(refusals) < MAX_REFUSALS:
-            before, refusals = refusals, []
+            before = refusals
+            refusals = []
             for refusal in reversed(before):
                 await self._bisect_write(refusal.write, refusals)
             if len(refusals) == len(before):
@@ -299,7 +302,8 @@ class ShardWriter(SinkPart):
         """
         if not batch.records:
             return []
-        table, fitted = self._destinations[name].table, await self._fit_batch(name, batch, columnar=columnar)
+        table = self._destinations[name].table
+        fitted = await self._fit_batch(name, batch, columnar=columnar)
         names = fitted.table.column_names if fitted.table is not None else [*fitted.values]
         if (
             tracks_keys := bool(self._key)
@@ -308,7 +312,8 @@ class ShardWriter(SinkPart):
         ):
             key_table = name_key_table(self.ownership, name, self._key)
             await self.schemas.ensure_key_table(key_table, name if self.schemas.site else table, self._key, RUN_COLUMN)
-        rules, columns = await self.schemas.read_write_rules(name), await self.schemas.describe_columns(table)
+        rules = await self.schemas.read_write_rules(name)
+        columns = await self.schemas.describe_columns(table)
         given = {self.db.fold_case(field): field for field in names}
         written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
@@ -337,7 +342,8 @@ class ShardWriter(SinkPart):
         self, name: str, batch: Batch, *, columnar: bool = False, partial: bool = False
     ) -> FittedBatch:
         """Change the destination to hold a batch, and return its converted values."""
-        destination, records = await self.open_destination(name), batch.records
+        destination = await self.open_destination(name)
+        records = batch.records
         known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
         if known is None:
             self.schemas.assume_missing(name)
@@ -385,7 +391,8 @@ class ShardWriter(SinkPart):
 
     async def _fit_shared_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
         """Fit the table that all sites share, and then let the staging table of this site follow it."""
-        name, staging = plan.name, plan.table
+        name = plan.name
+        staging = plan.table
         extra = tuple(field for field in plan.extra if field.name != SHARD_COLUMN)
         plan = replace(plan, table=name, defers_key=False, inherits=False, extra=extra)
         fitted = await self._fit_table(plan, batch, columnar=columnar, partial=partial)
@@ -440,14 +447,16 @@ class ShardWriter(SinkPart):
 
         The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
         """
-        rules, unwritten = await self.schemas.read_write_rules(name), self._find_unwritten_columns(name, table)
+        rules = await self.schemas.read_write_rules(name)
+        unwritten = self._find_unwritten_columns(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
             corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
             await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
 
     async def _choose_staging_check(self, table: str) -> None:
         """Choose the checks that the staging table cannot make itself."""
-        destination, rules = self._destinations[table], await self.schemas.read_write_rules(table)
+        destination = self._destinations[table]
+        rules = await self.schemas.read_write_rules(table)
         staging = await self.schemas.describe_table(destination.table)
         if destination.standalone or staging is None or await self.schemas.describe_table(table) is None:
             destination.prepared = True
@@ -496,7 +505,9 @@ class ShardWriter(SinkPart):
 
     async def _require_latest_version(self, write: TableWrite) -> None:
         """Raise Permanent if a replayed dead letter would overwrite a row that a later run has stored."""
-        db, table, version = self.db, self._destinations[write.name].table, self.context.version_field
+        db = self.db
+        table = self._destinations[write.name].table
+        version = self.context.version_field
         columns = await self._find_columns(table, [*self._key, version])
         encoded = [self._encode_column(columns[field], write.values[field]) for field in (*self._key, version)]
         for *key, value in (row for row in zip(*encoded, strict=True) if row[-1] is not None):
@@ -514,7 +525,8 @@ class ShardWriter(SinkPart):
         destination = self._destinations[write.name]
         if self._key and self.context.version_field in write.values:
             await self._require_latest_version(write)
-        batch, constants = random.getrandbits(63), dict[str, Any]()
+        batch = random.getrandbits(63)
+        constants = dict[str, Any]()
         if self.staged:
             constants[SHARD_COLUMN] = self.context.shard
         if destination.check is not None:
@@ -559,9 +571,11 @@ class ShardWriter(SinkPart):
 
         An update also sets the columns `reset`, to their defaults if they have no values. It never sets those `frozen`.
         """
-        rows, count = write.table, len(write.records)
+        rows = write.table
+        count = len(write.records)
         columns = await self._find_columns(table, [*(write.values if rows is None else rows.column_names), *constants])
-        names, defaults = [column.name for column in columns.values()], await self._find_columns(table, reset)
+        names = [column.name for column in columns.values()]
+        defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
         on_conflict = self.db.build_changing_upsert_clause(table, updated, self._key) if self._key else ""
         if rows is None:
@@ -580,7 +594,8 @@ class ShardWriter(SinkPart):
 
     async def _apply_delete(self, write: TableWrite) -> None:
         """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
-        db, destination = self.db, self._destinations[write.name]
+        db = self.db
+        destination = self._destinations[write.name]
         quoted_name = self.schemas.quote_table(destination.table)
         change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and self.on_delete == "keep"]
         columns = await self._find_columns(destination.table, [*self._key, *change_fields])
