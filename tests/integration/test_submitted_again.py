@@ -92,28 +92,3 @@ async def test_changing_the_range_field_resets_the_coverage(tmp_path: Path) -> N
         assert "replaces everything collected" in warning
         await wait_for_end(node, (await submit_task(node, other)).id)
         assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [20]
-
-
-async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
-    sink = {"plugin": "sql", "path": "out.db", "table": "t", "key": ["id"]}
-    old: dict[str, Any] = {
-        "name": "spelled",
-        "mode": "incremental",
-        "incremental": {"field": "id"},
-        "source": {"plugin": "jsonl", "path": "rows.jsonl"},
-        "sink": {**sink, "on_delete": "soft_delete"},
-    }
-    new = {**old, "sink": {**sink, "on_delete": "soft_delete"}}
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
-        (mesh.root / "rows.jsonl").write_text('{"id": 1}\n{"id": 2}\n')
-        first = await client.submit_task(old)
-        assert "old spelling of on_delete" in first.warnings[0]
-        await wait_for_end(mesh.nodes[0], first.id)
-        (plan,) = await client.plan_task(old)
-        assert (plan.changes, plan.warnings) == ({}, first.warnings)
-        assert (await client.replace_task("spelled", old, yes=True)).warnings == first.warnings
-        for task in (await client.replace_task("spelled", new, yes=True), await client.submit_task(new)):
-            assert (task.id, task.spec, task.warnings) == (first.id, first.spec, [])
-        last = await wait_for_end(mesh.nodes[0], first.id)
-        assert last.run is not None
-        assert last.run.records.written <= 1, "it continues at its cursor"

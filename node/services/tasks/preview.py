@@ -135,7 +135,7 @@ class TaskPreviews:
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
-    @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), destroys=False, **TASK_FILE)
+    @post("/v1/tasks/try", problems=(409, 422, 429, 503), destroys=False, **TASK_FILE)
     async def try_task(
         self,
         request: web.Request,

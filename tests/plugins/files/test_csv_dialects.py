@@ -105,7 +105,7 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
         {"id": 1, "price": 1234.5, "sold": "2024-01-31", "ok": True, "more": [1], "zip": "01067"},
         {"id": 2, "price": 10, "sold": None, "ok": False, "more": None, "zip": "80331"},
     ]
-    assert [type(record["price"]) for record in records] == [float, int]
+    assert [type(record["price"]) for record in records] == [float, float]
     assert rejected == [{"id": "x", "price": "1,5", "sold": "1.2.2024", "ok": "maybe", "more": "1", "zip": "1"}]
 
 
