@@ -24,8 +24,8 @@ from tests.docs.tasks import (
 )
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import ScratchDatabase, mysql, postgres
+from tests.plugins.packages import build_wheel
 from tests.plugins.queues import ScratchQueue
-from tests.plugins.test_example_package import build_wheel
 from tests.scenarios.mesh import Mesh
 from tests.servers import find_program
 

@@ -17,7 +17,7 @@ from collect_node.schema.tasks import Task
 from node.cli.app import run_command
 from plugins.starter.source import SourceOptions, StarterSource
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.plugins.test_example_package import ROOT, build_wheel
+from tests.plugins.packages import ROOT, build_wheel
 
 
 @pytest.fixture
