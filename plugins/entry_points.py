@@ -3,6 +3,7 @@
 import functools
 import importlib.metadata
 import sys
+from pathlib import Path
 
 OWN_PACKAGE = "collect-node"
 
@@ -14,12 +15,20 @@ def read_entry_points(group: str) -> list[importlib.metadata.EntryPoint]:
 
 def read_all_entry_points() -> tuple[importlib.metadata.EntryPoint, ...]:
     """Return the entry points of all groups whose names begin with `collect_node.`."""
-    return _scan_packages(tuple(sys.path))
+    return _scan_packages(tuple((folder, _read_change_time(folder)) for folder in sys.path))
+
+
+def _read_change_time(folder: str) -> int:
+    """Return a value that changes when a package is installed into the folder."""
+    try:
+        return Path(folder).stat().st_mtime_ns if folder else 0
+    except OSError:
+        return 0
 
 
 @functools.lru_cache(maxsize=1)
-def _scan_packages(_path: tuple[str, ...]) -> tuple[importlib.metadata.EntryPoint, ...]:
-    """Read the metadata of all packages, which takes tens of milliseconds. It is read again if `sys.path` changes."""
+def _scan_packages(_path: tuple[tuple[str, int], ...]) -> tuple[importlib.metadata.EntryPoint, ...]:
+    """Read the metadata of all packages, which takes tens of milliseconds. `_path` is the key of the cache."""
     points = importlib.metadata.entry_points()
     groups = sorted(group for group in points.groups if group.startswith("collect_node."))
     return tuple(point for group in groups for point in points.select(group=group))
