@@ -41,6 +41,7 @@ class ShardEntry(msgspec.Struct, Generic[Staged], omit_defaults=True):
     staged: dict[str, list[Staged]] = {}
 
     def to_checkpoint(self) -> Checkpoint:
+        """Return the checkpoint from which the shard resumes."""
         position, max_cursor = from_json(self.checkpoint)
         return Checkpoint(position, self.records, max_cursor)
 
@@ -106,6 +107,7 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
 
     @property
     def history(self) -> SinkHistory:
+        """The task that owns the destination, and the run that it published last."""
         generation, run = self.published or (0, "")
         return SinkHistory(identity=self.identity, generation=generation, run=run)
 

@@ -23,13 +23,20 @@ class FinishedRun(Protocol):
     """A run that was handed to `Sink.publish`. The members are those of `RunSummary`."""
 
     @property
-    def run(self) -> str: ...
+    def run(self) -> str:
+        """The id of the run."""
+
     @property
-    def generation(self) -> int: ...
+    def generation(self) -> int:
+        """The number of full refreshes before the run."""
+
     @property
-    def complete(self) -> bool: ...
+    def complete(self) -> bool:
+        """Whether all shards have finished."""
+
     @property
-    def replaces(self) -> bool: ...
+    def replaces(self) -> bool:
+        """Whether the run replaces the earlier result."""
 
 
 class PublishedResult(NamedTuple):
@@ -41,6 +48,7 @@ class PublishedResult(NamedTuple):
     floor: RunRank | None
 
     def is_superseded(self, generation: int, run: str) -> bool:
+        """Tell whether a newer run has replaced the records of this one."""
         return self.floor is not None and rank_run(generation, run) < self.floor
 
 

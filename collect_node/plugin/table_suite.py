@@ -77,6 +77,7 @@ class SinkDriver:
         self._runs = 0
 
     def build_options(self) -> Any:
+        """Return the options of the sink: those that name the table, and `options`."""
         return msgspec.convert({**self.target.locate_table(TABLE), **self.options}, self.target.sink.Options)
 
     async def _create_sink(self, _stream: str = "") -> Sink[Any]:
@@ -86,6 +87,7 @@ class SinkDriver:
 
     @contextlib.asynccontextmanager
     async def connect(self, *, changes: bool = False) -> AsyncIterator[Any]:
+        """Yield a new instance of the sink, and shut it down afterwards. `changes`: it is to hold a mirror."""
         plugin = self.target.sink
         sink = None
         if changes and issubclass(plugin, RoutesChanges):
@@ -97,6 +99,7 @@ class SinkDriver:
             await sink.shutdown()
 
     def begin_run(self, mode: str = "upsert", **fields: Any) -> SinkContext:
+        """Return the context of a run that is newer than all earlier ones. `fields` override its defaults."""
         self._runs += 1
         defaults = {"task": TASK_ID, "key": _KEY if mode == "upsert" else (), "replaces": mode == "replace"}
         return SinkContext(run=f"run-{self._runs:04d}", shard="0", mode=mode, **{**defaults, **fields})
@@ -123,11 +126,13 @@ class SinkDriver:
                 position = await self.commit_batches(sink, position, batches)
 
     async def publish_run(self, run: SinkContext) -> None:
+        """Publish a run whose only shard has finished."""
         summary = RunSummary(task=run.task, run=run.run, shards=["0"], replaces=run.replaces, key=run.key)
         async with self.connect() as sink:
             await sink.publish(summary)
 
     async def load(self, rows: Sequence[Record], mode: str = "upsert", schema: Schema = _SCHEMA, **fields: Any) -> None:
+        """Write and publish a whole run with these rows."""
         run = self.begin_run(mode, **fields)
         await self.write_shard(run, [_build_batch(rows, schema)])
         await self.publish_run(run)
@@ -138,6 +143,7 @@ class SinkDriver:
         assert stored == sorted(expected.items()), f"{rule}: the table has {stored}, not {sorted(expected.items())}"
 
     def expect_refused(self, ids: Sequence[Any], rule: str) -> None:
+        """Compare the ids of the dead letters with `ids`. `rule` begins the message of a failure."""
         refused = [error.record["id"] for error in self.refused]
         assert sorted(refused) == sorted(ids), f"{rule}: the dead letters are {refused}, not {ids}"
 
