@@ -324,7 +324,8 @@ async def test_shards_whose_staged_records_are_gone_are_repeated(copy: CopyTask)
 
 @for_sinks("sqlite", "postgresql", "mongodb")
 async def test_an_upsert_whose_table_was_dropped_is_repeated(copy: CopyTask) -> None:
-    await _start_slowly(copy, sink={**copy.destination.sink, "key": ["id"]})
+    slices = {"field": "id", "from": -995, "to": 1005}  # cut at 5; without a range, one shard would read both files
+    await _start_slowly(copy, sink={**copy.destination.sink, "key": ["id"]}, mode="range", range=slices)
     copy.destination.delete_staged()
     copy.assert_complete(await _resume_at_full_rate(copy))
 

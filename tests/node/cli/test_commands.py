@@ -6,7 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -81,6 +81,16 @@ def waiting(node: RunningNode) -> None:
             await client.submit_task(make_spec("waiting", placement={"zone": "nowhere"}))
 
     node.run(submit())
+
+
+@pytest.fixture
+def own_mesh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> Iterator[RunningNode]:
+    """A node for one test, since `verify` looks at all tasks. Its task `dead` has a folder and a dead letter."""
+    with closing(RunningNode(tmp_path, "own")) as node:
+        node.run(wait_until_ready(node.app))
+        monkeypatch.setenv("COLLECT_URL", node.url)
+        run_cli(capsys, "submit", write_spec(make_copy_spec(node, "dead", '{"n":1}\nbroken\n')), "--wait", code=3)
+        yield node
 
 
 def run_cli(capsys: Capture, *argv: str, code: int = 0) -> tuple[str, str]:
@@ -572,11 +582,11 @@ def test_bench_tasks_counts_all(mesh: RunningNode, capsys: Capture) -> None:
     assert len(payloads) == len(set(payloads)) == 40
 
 
-def test_bench_records_cleans_up(mesh: RunningNode, capsys: Capture) -> None:
-    assert run_benchmark(["records", "--rows", "10", "--folder", str(mesh.root)]) == 0
+def test_bench_records_cleans_up(own_mesh: RunningNode, capsys: Capture) -> None:
+    assert run_benchmark(["records", "--rows", "10", "--folder", str(own_mesh.root)]) == 0
     out = capsys.readouterr().out
     assert re.search(r"^rate +[0-9,]+ records/s \(", out, re.MULTILINE)
-    assert list(mesh.root.glob("collect-bench-*")) == []
+    assert list(own_mesh.root.glob("collect-bench-*")) == []
     run_cli(capsys, "cluster", "verify")
 
 
@@ -658,7 +668,7 @@ def test_a_node_is_drained_and_forgotten(tmp_path: Path, capsys: Capture) -> Non
         assert run_cli(capsys, "cluster", *here)[1] == ""
 
 
-@pytest.mark.usefixtures("mesh", "ended")
+@pytest.mark.usefixtures("own_mesh")
 def test_verify_finds_nothing_in_a_healthy_mesh(capsys: Capture) -> None:
     out, _ = run_cli(capsys, "cluster", "verify", "--deep")
     assert re.search(r" [1-9]\d* parts?: all sound\n$", out)
@@ -684,11 +694,8 @@ def test_verify_names_differences_and_remedies(tmp_path: Path, capsys: Capture) 
         assert all(json.loads(finding)["repaired"] for finding in out.splitlines())
 
 
-@pytest.mark.usefixtures("mesh", "ended")
-def test_verify_exits_with_3_if_a_folder_was_not_checked(mesh: RunningNode, tmp_path: Path, capsys: Capture) -> None:
-    folder, aside = mesh.root / "dead", mesh.root / "aside"
-    folder.rename(aside)
-    folder.symlink_to(tmp_path)
-    assert "1 not checked" in run_cli(capsys, "cluster", "verify", code=3)[0]
-    folder.unlink()
-    aside.rename(folder)
+def test_verify_exits_with_3_if_a_folder_was_not_checked(own_mesh: RunningNode, capsys: Capture) -> None:
+    folder = own_mesh.root / "dead"
+    folder.rename(own_mesh.root / "aside")
+    folder.symlink_to(own_mesh.root.parent)
+    assert " 1 not checked" in run_cli(capsys, "cluster", "verify", code=3)[0]

@@ -218,7 +218,7 @@ def test_standard_output_gets_the_changes_of_all_tables(postgresql_logical: str)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("shop.db m.db --follow", "MongoDB as the source"),
+        ("shop.db m.db --follow", "needs a source with a log of changes (MongoDB, MySQL or MariaDB, PostgreSQL)"),
         ("postgresql://me@db/shop all.csv --follow", "name a folder"),
         ("postgresql://me@db/shop m.db --follow --incremental id", "leave out --incremental"),
         ("postgresql://me@db/shop m.db --keep-slot", "needs --follow"),
