@@ -7,6 +7,7 @@ these plugins at all. For other tasks, a node checks the host or the file, and a
 import asyncio
 import contextlib
 import re
+import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
@@ -36,6 +37,8 @@ _TEMPORARY = re.compile(
     r"deadlock|conflict|\block|in use|already opened|network|connection|time(d )?out|shutdown", re.IGNORECASE
 )
 _CREDENTIALS = re.compile(r"password|login failed", re.IGNORECASE)
+_FIREBIRD_LOCK = threading.Lock()
+"""While it connects, Firebird's driver reads the version of the server into a buffer that all threads share."""
 
 
 class SqlAlchemyOptions(PluginOptions, kw_only=True):
@@ -193,7 +196,8 @@ class DriverConnection:
         if engine.dialect.is_async:
             raise Permanent(f"{url.drivername} is a driver for asyncio; name another one in url", code="options")
         try:
-            self._db = engine.connect()
+            with _FIREBIRD_LOCK if url.get_backend_name() == "firebird" else contextlib.nullcontext():
+                self._db = engine.connect()
         except Exception as error:  # noqa: BLE001 -- a driver may raise anything, for example if it lacks a library
             text = f"cannot connect to {self._label}: {self._describe_error(error)}"
             if _CREDENTIALS.search(text):
