@@ -74,13 +74,14 @@ class CompleteFiles(FileLocation):
     def list_files(self) -> list[StoredFile]:
         """Wait for files that will soon be complete. Raises Retryable if the needed ones are not."""
         rules = self._rules
-        start = time.monotonic()
+        start = None
         limit = REST_SECONDS + 1 if rules.need == "none" else MAX_WAIT_SECONDS + (rules.min_age or 0)
         while True:
             listed = self._location.list_files()
             files = [file for file in listed if not self._has_temp_name(file)]
             waits = {file.name: wait for file in files if (wait := self._estimate_wait(file))[0] > 0}
             complete = [file for file in files if file.name not in waits]
+            start = start or time.monotonic()  # after the first listing, which may take longer than the limit
             left = limit - (time.monotonic() - start)
             pending = [seconds for seconds, _ in waits.values() if rules.need != "none" or seconds <= left]
             if not pending or left <= 0 or (complete and rules.need == "any") or self._stop.wait(min(*pending, 1.0)):
