@@ -87,15 +87,21 @@ async def send_echo(tunnel: Tunnel, port: int, data: bytes = b"hello") -> None:
 
 
 def list_listening_ports() -> set[int]:
-    return {at.laddr[1] for at in psutil.Process().net_connections() if at.status == psutil.CONN_LISTEN and at.laddr}
+    sockets = psutil.Process().net_connections()
+    return {socket.laddr[1] for socket in sockets if socket.status == psutil.CONN_LISTEN and socket.laddr}
+
+
+def list_sessions(sshd: SshTunnel) -> set[object]:
+    return {socket.laddr for socket in psutil.Process().net_connections() if socket.raddr[1:] == (sshd.port,)}
 
 
 async def test_connections_share_a_session_and_leave_no_port_open(sshd: SshTunnel) -> None:
+    of_other_tests = list_sessions(sshd)
     async with serve_echo(sshd) as (tunnel, port):
         before = list_listening_ports()
         await asyncio.gather(*(send_echo(tunnel, port, random.Random(n).randbytes(n << 19)) for n in range(1, 12)))
         assert list_listening_ports() <= before
-        assert sum(at.raddr[1:] == (sshd.port,) for at in psutil.Process().net_connections()) == 1
+        assert len(list_sessions(sshd) - of_other_tests) == 1
 
 
 async def test_a_broken_tunnel_resets_its_connections_and_is_reopened(tmp_path: Path) -> None:

@@ -48,7 +48,7 @@ async def test_a_table_in_a_remote_store(lake: Lake, request: pytest.FixtureRequ
         records = [{"id": 0, "v": str(run)}, {"id": run + 1, "v": "a/b"}]
         await lake.load(records, mode="upsert", key=["id"], options=options)
     wanted = [{"id": 0, "v": "2"}, *({"id": number, "v": "a/b"} for number in (1, 2, 3))]
-    storage = build_storage_options(next(iter(place.options.values())), address="")
+    storage = build_storage_options(next(iter(place.options.values())), gateway="")
     stored = DeltaTable(f"{place.base}/a%20table", storage_options=storage).scan().read_all()
     assert sorted(pa.table(stored).to_pylist(), key=lambda row: row["id"]) == wanted
     assert await read_table(lake, **location) == wanted
