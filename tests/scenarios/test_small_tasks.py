@@ -154,6 +154,8 @@ async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: Smal
     assert base.fetch_rows(receipts) == [{"task": ids[1]}]
     assert [shard.state for shard in await fetch_shards(node, ids[1])] == ["succeeded"]
 
+    second_file = tmp_path / "root" / "1.jsonl"
+    second_file.write_text(second_file.read_text().replace("item", "Item"))  # an equal row would not be written
     async with node.open_client() as client:
         await client.control_task(ids[1], "run")
 

@@ -119,7 +119,8 @@ async def test_what_cannot_be_followed_is_refused(mysql: ScratchDatabase) -> Non
             await read_changes(mysql)
     finally:
         mysql.run("SET GLOBAL binlog_format = ROW")
+    position = (await read_changes(mysql))[-1].end
     with pytest.raises(Permanent, match="the server no longer has the changes since the last run"):
-        await read_changes(mysql, {"file": "binlog.000999", "at": 4})
+        await read_changes(mysql, {**position, "log": {**position["log"], "file": "binlog.000999"}})
     with pytest.raises(OptionErrors, match="url: must name a database of MySQL or MariaDB"):
         decode_options(MysqlChanges.Options, {"url": "postgresql://u@h/d", "table": "t"})
