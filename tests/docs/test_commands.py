@@ -57,6 +57,8 @@ PREREQUISITES = {
     "alert (show|ack|resolve)": ["alert send 'It rains'"],
     "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
     "alert normal": ["submit unusual.toml --wait"],
+    "diff orders --repair": ["submit table.toml --wait"],
+    "cluster verify": ["task delete table --yes"],  # it cannot check a table
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["backup restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
@@ -74,6 +76,7 @@ LOCAL_REPLACEMENTS = {
     r"(?<=connections add shop )\S+": "sqlite:shop.db",
     "edited.jsonl": "bad.jsonl",
     "move orders": "move moving",
+    "diff orders --repair": "diff table --repair",
     "alert normal orders": "alert normal unusual",
     "rollback 41": "rollback 1",
     r"\bNODE\b|(?<=--name )b\b": "berlin",
@@ -107,6 +110,8 @@ FILES = {
     'source = {plugin = "crawl", urls = ["https://shop.example.org/"]}',
     "shop.toml": 'name = "shop"\nsource = {plugin = "sql", path = "shop.db", schema = "main"}\n'
     'sink = {plugin = "jsonl", path = "shop"}',
+    "table.toml": 'name = "table"\nsource = {plugin = "csv", path = "in.csv"}\n'
+    'sink = {plugin = "sql", path = "table.db", table = "orders", key = ["customer_id"]}',
     "token.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import csv
+import functools
 import itertools
 import json
 import random
@@ -375,6 +376,10 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(
 
         await wait_until(has_arrived, "new changes arrive", 60, 0.3)
 
+    async def find_busy_node(side: str) -> Node | None:
+        base = sink if side == "out" else source
+        return next((node for node in mesh.nodes if node.name.startswith(side) and is_connected(node, base)), None)
+
     async def is_equal() -> bool:
         return read_tables(source) == read_tables(sink)
 
@@ -385,11 +390,7 @@ async def test_a_change_stream_and_a_full_run_survive_the_loss_of_either_node(
         try:
             for side in ("out", "in"):
                 await wait_for_progress()
-                busy = next(
-                    node
-                    for node in mesh.nodes
-                    if node.name.startswith(side) and is_connected(node, sink if side == "out" else source)
-                )
+                busy = await wait_until(functools.partial(find_busy_node, side), "a node is connected")
                 await busy.kill()
                 await wait_for_progress()
                 await busy.start()
