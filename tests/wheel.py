@@ -120,7 +120,7 @@ def check_commands(commands: Path, work: Path) -> None:
     assert "submit" in text, text
     assert "copy" in text, text
     version = run_command(commands / "collect-node", "--version", cwd=work).strip()
-    assert re.search(r"\d+\.\d+\.\d+$", version), f"--version said {version!r}"
+    assert re.search(r"\d+\.\d+\.\d+(\.dev\d+)?$", version), f"--version said {version!r}"
     print_status(f"collect --help; collect-node --version: {version}")
 
 
