@@ -32,16 +32,12 @@ class OneWorkerHarness(Desk):
         super().__init__(folder, workers=1)
         self.jobs: dict[str, Job] = {}
         self.max_processes = 0
-        self._last_states: dict[str, str] = {}
 
     def on_report(self, report: JobReport | BundleReport) -> None:
         super().on_report(report)
         assert isinstance(report, JobReport)
-        previous = self._last_states.get(report.key.task)
-        self._last_states[report.key.task] = report.state
-        if not previous == report.state == "progress":  # on a busy host, reports come faster than processes are listed
-            workers = [child for child in psutil.Process().children() if child.pid not in self.other_pids]
-            self.max_processes = max(self.max_processes, len(workers))
+        workers = [child for child in psutil.Process().children() if child.pid not in self.other_pids]
+        self.max_processes = max(self.max_processes, len(workers))
         if report.state == "stopped" and (again := self.jobs.get(report.key.task)):
             asyncio.get_running_loop().call_soon(self.runner.submit_job, replace(again, resume=report.position))
 
