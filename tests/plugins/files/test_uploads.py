@@ -90,6 +90,21 @@ async def test_a_stalled_upload_is_not_read(server: SftpFolder, tmp_path: Path, 
     assert await inbox.run() == [{"id": "-1", "town": "Ulm"}]
 
 
+async def test_a_slow_listing_leaves_time_to_watch_a_file(
+    server: SftpFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    judge_end = uploads._judge_end
+
+    def judge_slowly(*arguments: Any, **options: Any) -> tuple[float, str]:
+        time.sleep(2 * uploads.MAX_WAIT_SECONDS)
+        return judge_end(*arguments, **options)
+
+    monkeypatch.setattr(uploads, "_judge_end", judge_slowly)
+    (tmp_path / "a.csv").write_bytes(CSV)
+    os.utime(tmp_path / "a.csv", (time.time() - 120,) * 2)
+    assert await Inbox(tmp_path, path=f"{server.base}/a.csv", **server.options).run("full") == ROWS
+
+
 async def test_a_full_run_reports_an_upload_that_may_have_stalled_at_a_line_end(
     server: SftpFolder, tmp_path: Path
 ) -> None:

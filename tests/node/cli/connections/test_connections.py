@@ -43,7 +43,7 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
     collect("copy", "task.toml")
     assert len(json.loads(collect("try", "task.toml", "-o", "json"))["records"]) == 5
 
-    collect("copy", "shop", "lake/", "--save", "saved.toml")
+    collect("copy", "shop", "local-shop/", "--save", "saved.toml")
     assert tomllib.loads(Path("saved.toml").read_text())["source"].keys() == {
         "plugin",
         "connection",
@@ -53,8 +53,8 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
     collect("connections", "add", "shop")
     collect("connections", "remove", "shop", "--local")
     collect("submit", "saved.toml", "--wait")
-    collect("copy", "shop", "lake/")  # it finds the password in the data directory of the node
-    for lake in (mesh.root / "lake", Path("lake")):
+    collect("copy", "shop", "local-shop/")  # it finds the password in the data directory of the node
+    for lake in (mesh.root / "local-shop", Path("local-shop")):
         assert sorted(pq.read_table(lake / "orders")["id"].to_pylist()) == [1, 2, 3, 4, 5]
 
 
