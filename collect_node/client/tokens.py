@@ -36,12 +36,19 @@ def link_token(port: int, token_file: Path) -> Callable[[], None]:
 
 def find_token(url: str) -> str | None:
     """Return the token of the node at this URL, or None unless the node runs on this host as this user."""
-    parts = urlsplit(url)
-    if not is_loopback(parts.hostname or ""):
-        return None
     try:
-        return _get_link_path(parts.port or 0).read_text("ascii").strip() or None
+        file = locate_token_file(url)
+        return (file.read_text("ascii").strip() or None) if file else None
     except (OSError, ValueError):
+        return None
+
+
+def locate_token_file(url: str) -> Path | None:
+    """Return where the token of the node at this URL would be, or None if the URL names no port of this host."""
+    parts = urlsplit(url)
+    try:
+        return Path(os.path.realpath(_get_link_path(parts.port or 0))) if is_loopback(parts.hostname or "") else None
+    except ValueError:
         return None
 
 

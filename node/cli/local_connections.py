@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.client.tokens import get_token_folder
+from collect_node.client.contexts import resolve_urls
+from collect_node.client.tokens import get_token_folder, locate_token_file
 from collect_node.schema.connections import ConnectionSpec
 from node.cli.failures import CommandError, UsageError
 from node.cli.output import print_warning
@@ -95,17 +96,31 @@ def find_connection(name: str, tenant: str = "default", *, asks_mesh: bool = Tru
 
 
 def _read_node_connection(name: str, tenant: str) -> "Connection | None":
-    """Look in the data directory of a node that would start here, and in those of the user's running nodes."""
+    """Look in the data directory of a node that would start here, and in those of the user's running nodes.
+
+    If they disagree, the node that other commands would ask decides. Raises UsageError if it is not among them.
+    """
     from collect_node.plugin import Retryable
     from node.execution.host.secrets import Secrets
     from node.security.data_keys import load_secrets_cipher
 
+    connections: dict[Path, Connection] = {}
     for folder in (None, *(link.resolve().parent for link in sorted(get_token_folder().glob("*.token")))):
         with contextlib.suppress(CommandError, Retryable):
             config = load_node_config(None, folder)
             if os.access(secrets := config.node.data_dir / "secrets", os.R_OK):
-                return Secrets(secrets, cipher=load_secrets_cipher(config)).read_connection(tenant, name)
-    return None
+                store = Secrets(secrets, cipher=load_secrets_cipher(config))
+                connections[config.node.data_dir.resolve()] = store.read_connection(tenant, name)
+    first = next(iter(connections.values()), None)
+    if first is None or all(connection.spec == first.spec for connection in connections.values()):
+        return first
+    for url in resolve_urls(DEFAULT_ENDPOINT.url, DEFAULT_ENDPOINT.context):
+        if (token_file := locate_token_file(url)) and token_file.parent in connections:
+            return connections[token_file.parent]
+    raise UsageError(
+        f"the nodes in {', '.join(map(str, connections))} define the connection {name} differently; set COLLECT_URL "
+        f"to the running node that you mean, or add it for yourself with `collect connections add {name} URL --local`"
+    )
 
 
 def _ask_mesh(name: str, tenant: str) -> "Connection | None":

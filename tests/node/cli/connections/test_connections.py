@@ -6,13 +6,14 @@ import os
 import subprocess
 import sys
 import tomllib
+from contextlib import closing
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 
 from node.cli.failures import FAILED, OK, USAGE
-from tests.node.running import RunningNode
+from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.secrets.test_connections import PASSWORD, create_shop
 
 pytestmark = pytest.mark.slow
@@ -43,7 +44,7 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
     collect("copy", "task.toml")
     assert len(json.loads(collect("try", "task.toml", "-o", "json"))["records"]) == 5
 
-    collect("copy", "shop", "local-shop/", "--save", "saved.toml")
+    collect("copy", "shop", "lake/", "--save", "saved.toml")
     assert tomllib.loads(Path("saved.toml").read_text())["source"].keys() == {
         "plugin",
         "connection",
@@ -53,9 +54,26 @@ def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, post
     collect("connections", "add", "shop")
     collect("connections", "remove", "shop", "--local")
     collect("submit", "saved.toml", "--wait")
-    collect("copy", "shop", "local-shop/")  # it finds the password in the data directory of the node
-    for lake in (mesh.root / "local-shop", Path("local-shop")):
+    collect("copy", "shop", "lake/")  # it finds the password in the data directory of the node
+    for lake in (mesh.root / "lake", Path("lake")):
         assert sorted(pq.read_table(lake / "orders")["id"].to_pylist()) == [1, 2, 3, 4, 5]
+
+
+def test_of_two_local_meshes_the_one_that_is_asked_decides(
+    postgresql: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(RunningNode(tmp_path, "test")) as test, closing(RunningNode(tmp_path, "live")) as live:
+        nodes = {1: test, 11: live}
+        for first, node in nodes.items():
+            node.run(wait_until_ready(node.app))
+            url = asyncio.run(create_shop(postgresql, f"twin_{first}", first))
+            collect("connections", "add", "twin", url, "--password-stdin", "--url", node.url, stdin=f"{PASSWORD}\n")
+        for first, node in nodes.items():
+            monkeypatch.setenv("COLLECT_URL", node.url)
+            collect("copy", "twin", f"{first}/")
+            assert sorted(pq.read_table(f"{first}/orders")["id"].to_pylist()) == [*range(first, first + 5)]
+        monkeypatch.setenv("COLLECT_URL", "http://127.0.0.1:9")
+        assert "define the connection twin differently" in collect("copy", "twin", "neither/", code=USAGE)
 
 
 def test_errors_do_not_show_the_password() -> None:
