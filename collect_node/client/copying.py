@@ -27,6 +27,8 @@ def copy(
     table: str | Iterable[str] = (),
     schema: str | None = None,
     query: str | None = None,
+    where: str | Iterable[str] = (),
+    compute: Mapping[str, str] | None = None,
     sink_table: str | None = None,
     incremental: str | None = None,
     key: str | Iterable[str] = (),
@@ -58,6 +60,8 @@ def copy(
         table: The tables to copy, with wildcards. By default all.
         schema: The schema of the source's tables.
         query: Copy the result of this SELECT.
+        where: Copy only the rows that meet this SQL condition, or all of these.
+        compute: The columns to add or replace, each with its SQL expression: `{"total": "price * qty"}`.
         sink_table: The name of the table or subfolder in the sink.
         incremental: A column that grows. The next call copies only newer rows.
         key: The columns by which a database sink updates its rows.
@@ -85,6 +89,7 @@ def copy(
     options: dict[str, Address | Iterable[str] | None] = {
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
+        "where": where, "compute": [f'"{name}" = {sql}' for name, sql in (compute or {}).items()],
     }  # fmt: skip
     words = ["copy", *(_format_address(address) for address in (source, sink) if address is not None), "--output=json"]
     for name, value in options.items():

@@ -50,8 +50,8 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
-_HIDING_OPTIONS = (b'"mask"', b'"drop"', b'"keep"')
-"""A task with one of them needs a record of the columns that its first run has found."""
+_SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
+"""A task that hides fields needs a record of its first columns, and one with expressions the start of its run."""
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
 
@@ -101,7 +101,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
-        and not (spec.transform and any(option in text for option in _HIDING_OPTIONS))
+        and not (spec.transform and any(option in text for option in _SOLO_OPTIONS))
         and b'"connection"' not in text
         and b"{stream}" not in text
         and b"{load_time}" not in text

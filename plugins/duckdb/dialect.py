@@ -431,6 +431,5 @@ DIALECT = Dialect(
     schemes=("duckdb",),
     create_database=Duckdb,
     suffixes=(".duckdb", ".ddb"),
-    package="duckdb",
     choose_column=duckdb_types.choose_column,
 )

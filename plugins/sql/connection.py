@@ -16,7 +16,6 @@ from collect_node.plugin.options import (
     Secret,
     about,
     report_ignored,
-    require_package,
 )
 from plugins.net import get_route, is_command, resolve_host
 from plugins.option_kinds import LOGIN
@@ -91,9 +90,6 @@ class SqlOptions(PluginOptions, kw_only=True):
             ) from None
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
-        dialect = self.parsed_url.dialect if self.url else self._choose_file_dialect()
-        if dialect.package:
-            require_package("url" if self.url else "path", dialect.package, dialect.package)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.parsed_url.path and self.password:

@@ -72,8 +72,6 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the option `path`, which has no scheme, names a file of this dialect."""
     suffixes: tuple[str, ...] = ()
     """A `path` that ends in one of these names a file of this dialect instead."""
-    package: str = ""
-    """The module that it needs, if only the extra of the same name installs that."""
     case_sensitive: bool = False
     """Whether two tables may have names that differ only in case."""
     reserved_prefixes: tuple[str, ...] = ()

@@ -1,8 +1,9 @@
 """Transforms that come with the node.
 
-    fields      renames, drops, converts, masks and filters
+    fields      renames, drops, converts, masks, filters and computes
     schema      notices new fields of the source
-    operations  the steps of `fields`: conditions, type conversions and masks
+    operations  the steps of `fields`: type conversions and masks
+    expressions its conditions and computed columns, in SQL
     nesting     flattens objects, and notices names that lead into one
     json_forms  the JSON form of typed values, which these steps work on
     columns     the same steps on Arrow columns

@@ -14,24 +14,13 @@ import pyarrow.compute as pc
 from collect_node.plugin import Field, Type, arrow, types
 from collect_node.plugin.values import build_converter, has_python_form
 from plugins.transforms.json_forms import list_json_forms
-from plugins.transforms.operations import ColumnTransform, Condition
+from plugins.transforms.operations import ColumnTransform
 
 ERRORS = (ValueError, TypeError, OverflowError, pa.ArrowException)
 """What sends a batch to the row path."""
 _SAMPLE_ROWS = 1000
 _EDGE_YEARS = "^(0000|0001|9999)"
 """Arrow reads the year 0 and offsets that lead beyond the years 1 and 9999. The row path refuses them."""
-
-
-def filter_table(table: pa.Table, condition: Condition, field: Field | None) -> pa.Table:
-    """Return the rows that meet the condition."""
-    if condition.field not in table.column_names:
-        return table if condition.test(None) else table.slice(0, 0)
-
-    def evaluate_values(values: Sequence[Any]) -> list[Any]:
-        return [value if isinstance(value, ValueError) else condition.test(value) for value in values]
-
-    return table.filter(change_column(table[condition.field], field, evaluate_values, types.BOOLEAN))
 
 
 def change_column(column: pa.ChunkedArray, field: Field | None, change: ColumnTransform, target: Type) -> pa.Array:

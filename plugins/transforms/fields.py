@@ -1,6 +1,7 @@
-"""Renames, drops, converts, masks and filters. A record that cannot be changed as the task says is rejected.
+"""Renames, drops, converts, masks, filters and computes. A record that cannot be changed as told is rejected.
 
-All options name the fields as the transform receives them. Only `set` and the right side of `rename` name new fields.
+All options name the fields as the transform receives them. Only `set`, `compute` and the right side of `rename`
+name new fields. Expressions see the values after `types` and before `mask`, and a computed column can be masked.
 
 `Columns` stay columns, unless objects are flattened or a record must be rejected. Then the batch becomes rows, with the
 same result. The rows of a source have only a few distinct sets of fields. What becomes of each field is decided once
@@ -8,6 +9,7 @@ for each set, and values are converted column by column.
 """
 
 import contextlib
+import datetime as dt
 import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,7 +23,6 @@ from collect_node.plugin import (
     Columns,
     Field,
     JsonText,
-    Permanent,
     PluginContext,
     PluginOptions,
     Record,
@@ -39,11 +40,12 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
-from collect_node.plugin.ordering import NUMBER, get_field
+from collect_node.plugin.ordering import NUMBER
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
 from plugins.files.reading.casts import get_domain
+from plugins.transforms.expressions.syntax import Expressions, parse_expressions
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.nesting import (
     flatten_record,
@@ -55,17 +57,18 @@ from plugins.transforms.nesting import (
 from plugins.transforms.operations import (
     LAYOUT_WORDS,
     ColumnTransform,
-    Condition,
     MaskKind,
     build_converter,
     build_masker,
-    compile_condition,
     convert_to_floats,
     list_null_texts,
 )
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+    from plugins.transforms.expressions.inputs import InputColumn
+    from plugins.transforms.expressions.step import ExpressionStep
 
 _RUN_VALUES = ("{load_time}", "{run}")
 _PLACEHOLDER = re.compile(r"\$?\{[A-Za-z_][\w.]*\}")
@@ -83,12 +86,15 @@ class FieldsOptions(PluginOptions, kw_only=True):
     where: Annotated[
         str | list[str],
         about(
-            'Which records to keep: a field, one of `=`, `!=`, `<`, `<=`, `>`, `>=`, and a value. `email != ""` keeps '
-            "those that have an email. Put a text in double quotes. In a list, all conditions must hold.",
-            ["price >= 10", 'country = "DE"'],
+            "Keep only the records for which this SQL condition is true. In a list, all conditions must hold.",
+            "status = 'paid' AND qty > 2",
         ),
     ] = []
-    keep: Annotated[list[str], about("Drop all other fields.", ["id", "price"])] = []
+    compute: Annotated[
+        dict[str, str],
+        about("Fields to add or replace, each with the SQL expression that computes it.", {"total": "price * qty"}),
+    ] = {}
+    keep: Annotated[list[str], about("Drop all other fields, except the computed ones.", ["id", "price"])] = []
     drop: Annotated[list[str], about("Drop these fields.", ["internal_note"])] = []
     rename: Annotated[
         dict[str, str], about("The new names of fields, by their old names.", {"dep_time": "departure"})
@@ -153,29 +159,27 @@ class FieldsOptions(PluginOptions, kw_only=True):
         if ("hash" in self.mask.values()) != bool(self.mask_key):
             problem = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
             raise InvalidOption("mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }')
-        for text in self.conditions:
-            try:
-                compile_condition(text)
-            except ValueError as error:
-                raise InvalidOption("where", f"{text!r}: {error}", allowed='such as "price >= 10"') from None
+        self._check_computed_names()
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.null and not self.types:
             yield report_ignored("null", "without types", 'name its fields there, such as types = { note = "text" }')
 
     @property
-    def conditions(self) -> list[str]:
-        return [self.where] if isinstance(self.where, str) else self.where
+    def expressions(self) -> Expressions:
+        """The parsed `where` and `compute`. DuckDB is imported only if there are any."""
+        where = [self.where] if isinstance(self.where, str) else self.where
+        return parse_expressions(tuple(where), tuple(self.compute.items()))
 
     def get_new_name(self, name: str) -> str | None:
         """Return the new name of a field, or None if it is dropped."""
-        if name in self.drop or (self.keep and name not in self.keep):
+        if name in self.drop or (self.keep and name not in self.keep and name not in self.compute):
             return None
         return self.rename.get(name, name)
 
     def source_field(self, name: str) -> str:
         """Return the name that a field had before; see `Transform.source_field`."""
-        if name in self.set or self.stream:
+        if name in self.set or name in self.compute or self.stream:
             return ""
         for old, new in self.rename.items():
             if new == name:
@@ -186,23 +190,25 @@ class FieldsOptions(PluginOptions, kw_only=True):
 
     def describe_names(self) -> TransformNames:
         """See `Transform.describe_names`."""
-        uses = [("where", compile_condition(text).field) for text in self.conditions]
-        uses += [
-            (option, name) for option in ("mask", "drop", "keep", "rename", "types") for name in getattr(self, option)
-        ]
-        outputs = [new_name for _, name in uses if (new_name := self.get_new_name(name))]
+        expressions = self.expressions
+        uses = [("where", name) for condition in expressions.conditions for name in condition.inputs]
+        uses += [("compute", name) for expression in expressions.computed.values() for name in expression.inputs]
+        options = ("mask", "drop", "keep", "rename", "types")
+        changed = [(option, name) for option in options for name in getattr(self, option) if name not in self.compute]
+        outputs = [new_name for _, name in changed if (new_name := self.get_new_name(name))]
         return TransformNames(
             stream=self.stream,
-            uses=uses,
+            uses=[*dict.fromkeys(uses), *changed],
             optional=self.optional,
-            outputs=[*outputs, *self.set],
+            outputs=[*outputs, *self.compute, *self.set],
             hides=bool(self.mask or self.drop or self.keep),
         )
 
     def trace_visible_field(self, name: str) -> str:
         """See `Transform.trace_visible_field`. A field is hidden as a whole if a name leads into it."""
         paths = [*self.mask, *self.drop, *self.rename]
-        if name in self.mask or any(name in iter_outer_names(path, self.flatten) for path in paths):
+        is_replaced = name in self.mask or name in self.compute
+        if is_replaced or any(name in iter_outer_names(path, self.flatten) for path in paths):
             return ""
         return self.get_new_name(name) or ""
 
@@ -212,7 +218,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
             return name
         new_name = self.get_new_name(name) or ""
         overwritten = new_name in self.set or any(old != name and new == new_name for old, new in self.rename.items())
-        return "" if overwritten or name in self.mask or self._may_merge_values(name, source_type) else new_name
+        is_replaced = name in self.mask or name in self.compute
+        return "" if overwritten or is_replaced or self._may_merge_values(name, source_type) else new_name
 
     def _may_merge_values(self, name: str, own: Type) -> bool:
         """Check whether a cast may make two values equal, such as "007" and "7", or two times of one day."""
@@ -240,12 +247,36 @@ class FieldsOptions(PluginOptions, kw_only=True):
                 raise InvalidOption("set", f"the placeholder {match[0]} is not filled in", allowed=allowed, key=name)
 
     def _check_new_names(self) -> None:
-        taken = {*self.set}
+        taken = {*self.set, *self.compute}
         for old, new in self.rename.items():
             if not new or new in taken:
                 wrong = f"gives two fields the name {new!r}" if new else f"gives {old!r} no name"
                 raise InvalidOption("rename", wrong, remedy="give each field a name of its own")
             taken.add(new)
+
+    def _check_computed_names(self) -> None:
+        for name, expression in self.expressions.computed.items():
+            if not name:
+                raise InvalidOption("compute", "has an expression without a name", remedy='write total = "price * qty"')
+            for option in ("set", "drop", "rename"):
+                if name in getattr(self, option):
+                    raise InvalidOption(option, f"{name!r} is computed", remedy="do that in a second transform")
+            if name in self.types and name not in expression.inputs:
+                raise InvalidOption("types", f"{name!r} is computed", remedy="use CAST(... AS ...) in its expression")
+            masked = next(filter(self._touches_mask, (*expression.inputs, *expression.aliases)), None)
+            if masked is not None and name not in self.mask:
+                remedy = (
+                    f"add {name!r} to mask. Or compute it in a transform of its own: an earlier one sees the real "
+                    "value, and a later one the masked value"
+                )
+                raise InvalidOption("compute", f"would show {masked!r}, which is masked", remedy=remedy, key=name)
+
+    def _touches_mask(self, name: str) -> bool:
+        """Check whether a field is masked, lies in a masked object, or is an object with a masked field."""
+        return any(
+            name == masked or name in iter_outer_names(masked, self.flatten) or masked in iter_outer_names(name, "")
+            for masked in self.mask
+        )
 
     def _check_old_name(self, option: str, name: str) -> None:
         old = next((old for old, new in self.rename.items() if new == name), name)
@@ -253,16 +284,18 @@ class FieldsOptions(PluginOptions, kw_only=True):
             raise InvalidOption(option, f"{name!r} is still called {old!r} here", remedy=f"write {old!r}")
         if option in ("types", "mask") and self.get_new_name(name) in self.set:
             raise InvalidOption(option, f"{name!r} has a value from set", remedy="remove it here, or from set")
-        if self.get_new_name(name) is None:
+        is_input = option == "types" and any(name in expression.inputs for expression in self.expressions.list_all())
+        if self.get_new_name(name) is None and not is_input:
             remedy = "add it to keep" if self.keep else "remove it from drop"
             raise InvalidOption(option, f"{name!r} is dropped", remedy=f"{remedy}, or remove it here")
 
 
 class FieldsTransform(Transform[FieldsOptions]):
-    """Renames, drops, converts and masks fields, and filters records."""
+    """Renames, drops, converts, computes and masks fields, and filters records."""
 
     defining_options = frozenset({
-        "flatten", "where", "keep", "drop", "rename", "types", "formats", "null", "mask", "mask_key", "set", "stream",
+        "flatten", "where", "compute", "keep", "drop", "rename", "types", "formats", "null", "mask", "mask_key", "set",
+        "stream",
     })  # fmt: skip
     typed = True
     operational_options = frozenset({"optional"})
@@ -277,8 +310,16 @@ class FieldsTransform(Transform[FieldsOptions]):
         options = self.options
         metadata = {"{load_time}": context.load_time, "{run}": context.run}
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
-        self._conditions = [compile_condition(text) for text in options.conditions]
-        self._changes = {name: self._build_change(name) for name in options.types | options.mask}
+        self._step = self._build_expression_step(
+            context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
+        )
+        self._casts = {
+            name: build_converter(word, options.formats.get(name), options.null) for name, word in options.types.items()
+        }
+        copied = [name for name in options.types if name not in options.compute and options.get_new_name(name)]
+        self._types = {name: options.types[name] for name in copied}
+        """The casts of the result. That of a field which is replaced or dropped is only for the expressions."""
+        self._changes = {name: self._build_change(name) for name in self._types | options.mask}
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
         self._hidden_names = {*options.mask, *options.drop}
@@ -286,12 +327,31 @@ class FieldsTransform(Transform[FieldsOptions]):
         checked = self._hidden_names if options.flatten else named
         self._nested_names = [name for name in sorted(checked) if any(iter_outer_names(name, options.flatten))]
 
+    def _build_expression_step(self, now: dt.datetime) -> "ExpressionStep | None":
+        if not self.options.expressions.list_all():
+            return None
+        from plugins.transforms.expressions.step import ExpressionStep
+
+        return ExpressionStep(self.options.expressions, now, self._cast_input)
+
+    def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
+        """Apply `types` to a field that an expression reads."""
+        if (word := self.options.types.get(name)) is None:
+            return column
+        cast = _accept_booleans(self._casts[name], word, column.field)
+        target = parse_type(word)
+        if isinstance(column.values, list):
+            values = cast(list_json_forms(column.values, column.field))
+        else:
+            values = self._change_column(name, column.values, column.field, cast, target, is_masked=False)
+        return column._replace(values=values, field=Field(name, target))
+
     def _build_change(self, name: str) -> ColumnTransform:
         """Build the cast of a field, followed by its mask."""
         options = self.options
         steps = list[ColumnTransform]()
-        if word := options.types.get(name):
-            steps.append(build_converter(word, options.formats.get(name), options.null))
+        if word := self._types.get(name):
+            steps.append(self._casts[name])
         if name in options.mask:
             if word:
                 steps.append(lambda values: [_to_json_or_error(value) for value in values])
@@ -301,91 +361,75 @@ class FieldsTransform(Transform[FieldsOptions]):
         return lambda values: functools.reduce(lambda result, step: step(result), steps, values)
 
     def _choose_change(self, name: str, field: Field | None) -> ColumnTransform:
-        """Return the cast and the mask of a field. A declared boolean, such as `tinyint(1)`, is cast to 0 or 1."""
-        change = self._changes[name]
-        word = self.options.types.get(name)
-        if word and field and not field.inferred and field.type.kind == "boolean" and get_domain(word) == NUMBER:
-            return lambda values: change([int(value) if isinstance(value, bool) else value for value in values])
-        return change
+        """Return the cast and the mask of a field."""
+        return _accept_booleans(self._changes[name], self._types.get(name), field)
 
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
-        self._refuse_compared_fields(batch)
-        self._refuse_other_types(batch)
         if isinstance(batch.records, Columns) and not self.options.flatten:
             from plugins.transforms.columns import ERRORS
 
             with contextlib.suppress(*ERRORS):
-                if (table := self._change_table(batch.records.table, batch.schema.index_fields())) is not None:
-                    schema = self._map_schema(batch.schema, batch.records.table.column_names)
-                    return replace(batch, records=Columns(table), schema=schema)
+                if (changed := self._change_table(batch.records.table, batch.schema)) is not None:
+                    return replace(batch, records=Columns(changed[0]), schema=changed[1])
         return self._change_records(batch)
 
     def list_received_fields(self, batch: Batch) -> list[str]:
-        """Also list the fields within objects, which `flatten` and `where` reach."""
+        """Also list the fields within objects, which `flatten` and expressions reach."""
         separator = self.options.flatten
         fields = list_batch_fields(batch)
-        if not (separator or any("." in condition.field for condition in self._conditions)):
+        inputs = (name for expression in self.options.expressions.list_all() for name in expression.inputs)
+        if not (separator or any("." in name for name in inputs)):
             return fields
         schema = flatten_schema(batch.schema, separator or ".")
         records = self._flatten_records(batch, schema, {}, separator or ".")
         nested = list_batch_fields(replace(batch, records=[*records.values()], schema=schema))
         if not separator:
-            return [*dict.fromkeys([*fields, *nested])]
+            return [
+                *dict.fromkeys([*fields, *nested, *(outer for name in nested for outer in iter_outer_names(name, ""))])
+            ]
         return nested
-
-    def _refuse_compared_fields(self, batch: Batch) -> None:
-        """Raise Permanent if a word without quotes in `where` is probably meant as a field."""
-        if not (conditions := [condition for condition in self._conditions if condition.word]):
-            return
-        names = {name.casefold() for name in self.list_received_fields(batch)}
-        for condition in conditions:
-            word = condition.word
-            if not names.isdisjoint((word.casefold(), word.casefold().partition("-")[0])):
-                message = f"where cannot compare two fields, {condition.field} and {word}"
-                raise Permanent(f'{message}; if you mean the text, write "{word}"', code="options")
-
-    def _refuse_other_types(self, batch: Batch) -> None:
-        """Raise Permanent if `where` compares a number or a date with something else, which no record would match."""
-        for condition in self._conditions:
-            field = batch.schema.index_fields().get(condition.field)
-            if field and not condition.suits_type(field.type.kind, is_inferred=field.inferred):
-                raise Permanent(
-                    f"where cannot compare {field.name}, which has the type {field.type.kind}, with "
-                    f"{condition.value!r}; write a number as 12.5, and a date as 2024-01-31 or 2024-01-31T10:00:00Z",
-                    code="options",
-                )
 
     # ---- columns
 
-    def _change_table(self, table: "pa.Table", declared: Mapping[str, Field]) -> "pa.Table | None":
-        """Return the changed table. Returns None or raises one of `columns.ERRORS` if the batch needs the row path."""
+    def _change_table(self, table: "pa.Table", schema: Schema) -> "tuple[pa.Table, Schema] | None":
+        """Return the changed table and its schema. None, or one of `columns.ERRORS`: the batch needs the row path."""
         import pyarrow as pa
 
         from plugins.transforms import columns
 
-        options = self.options
-        present = table.column_names
-        names, fault = self._names(tuple(present))
-        missing = {*self._nested_names, *(condition.field for condition in self._conditions)}.difference(present)
-        if fault or not names or any(outer in present for name in missing for outer in iter_outer_names(name, "")):
+        missing = {*self._nested_names}.difference(table.column_names)
+        if any(outer in table.column_names for name in missing for outer in iter_outer_names(name, "")):
             return None
-        for condition in self._conditions:
-            table = columns.filter_table(table, condition, declared.get(condition.field))
+        if (evaluated := self._step.apply_to_table(table, schema) if self._step else (table, schema)) is None:
+            return None
+        table, schema = evaluated
+        names, fault = self._names(tuple(table.column_names))
+        if fault or not names:
+            return None
+        declared = schema.index_fields()
         output = {new: table[old] for old, new in names}
         for old, new in names:
             if old in self._changes:
                 field = declared.get(old)
-                target = self._get_new_type(old)
-                cast = None
-                if old not in options.mask and old not in options.formats:
-                    cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
                 change = self._choose_change(old, field)
-                output[new] = columns.change_column(table[old], field, change, target) if cast is None else cast
+                output[new] = self._change_column(
+                    old, table[old], field, change, self._get_new_type(old), is_masked=old in self.options.mask
+                )
         for name, value in self._constants.items():
             output[name] = columns.repeat_value(value, infer_type([value]), len(table))
-        return pa.table(output)
+        return pa.table(output), self._map_schema(schema, table.column_names)
+
+    def _change_column(
+        self, name: str, values: Any, field: Field | None, change: ColumnTransform, target: Type, *, is_masked: bool
+    ) -> Any:
+        from plugins.transforms import columns
+
+        cast = None
+        if not is_masked and name not in self.options.formats:
+            cast = columns.cast_plain_column(values, field, target, list_null_texts(target, self.options.null))
+        return columns.change_column(values, field, change, target) if cast is None else cast
 
     # ---- rows
 
@@ -401,10 +445,10 @@ class FieldsTransform(Transform[FieldsOptions]):
         )
         for name in self._nested_names:
             refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
-        declared = schema.index_fields()
         seen = inputs.values()
-        for condition in self._conditions:
-            inputs = self._filter_records(inputs, condition, declared, errors)
+        if self._step:
+            inputs, schema = self._step.apply_to_records(inputs, schema, errors)
+        declared = schema.index_fields()
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         for old in self._changes:
             change = self._choose_change(old, declared.get(old))
@@ -435,25 +479,6 @@ class FieldsTransform(Transform[FieldsOptions]):
             except (ValueError, RecursionError) as error:
                 errors[number] = f"its JSON cannot be flattened: {error}"
         return flattened
-
-    def _filter_records(
-        self, records: dict[int, Record], condition: Condition, declared: Mapping[str, Field], errors: dict[int, str]
-    ) -> dict[int, Record]:
-        name = condition.field
-        outer = condition.field.partition(".")[0]
-        values = list_json_forms(_list_values(records.values(), name), declared.get(name))
-        if outer != name:
-            objects = list_json_forms(_list_values(records.values(), outer), declared.get(outer))
-            nested = [inner if isinstance(inner, ValueError) else get_field({outer: inner}, name) for inner in objects]
-            choices = zip(records.values(), values, nested, strict=True)
-            values = [value if name in record else inner for record, value, inner in choices]
-        kept = {}
-        for (number, record), value in zip(records.items(), values, strict=True):
-            if isinstance(value, ValueError):
-                errors[number] = f"{name}: {value}"
-            elif condition.test(value):
-                kept[number] = record
-        return kept
 
     def _reshape_record(self, number: int, record: Record, errors: dict[int, str]) -> Record:
         """Return the record with its new fields, and still with the old values."""
@@ -508,7 +533,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             return field
         target = self._get_new_type(name)
         makes_nulls = field.type.kind == "json"  # it may hold JSON's null
-        if word := options.types.get(name):
+        if word := self._types.get(name):
             may_be_empty = field.type.kind in ("text", "binary") and parse_type(word).kind != "text"
             makes_nulls |= bool(options.null) or may_be_empty
         return Field(name, target, nullable=field.nullable or (makes_nulls and (name in options.mask or not is_key)))
@@ -517,8 +542,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         return TEXT if name in self.options.mask else parse_type(self.options.types[name])
 
 
-def _list_values(records: Iterable[Record], name: str) -> list[Any]:
-    return [record.get(name) for record in records]
+def _accept_booleans(change: ColumnTransform, word: str | None, field: Field | None) -> ColumnTransform:
+    """Let a cast to the type `word` take a declared boolean, such as `tinyint(1)`, as 0 or 1."""
+    if word and field and not field.inferred and field.type.kind == "boolean" and get_domain(word) == NUMBER:
+        return lambda values: change([int(value) if isinstance(value, bool) else value for value in values])
+    return change
 
 
 def _to_json_or_error(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Gives typed values one JSON form for each type. Conditions, casts and masks work on this form.
+"""Gives typed values one JSON form for each type. Casts and masks work on this form.
 
 A hash is computed from the text of a value. So it must not matter which source has read the value, nor whether it
 arrives as text, as a Python object or in an Arrow column:

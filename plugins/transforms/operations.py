@@ -1,28 +1,20 @@
-"""The operations of the transform `fields`: test a condition, convert types, and mask values.
+"""The operations of the transform `fields`: convert types and mask values.
 
-They all take values in their JSON form; see `json_forms`. A condition such as `distance >= 500` compares values by
-their meaning, not as text; see `collect_node.plugin.ordering`. Masking leaves null and empty text as they are.
+Both take values in their JSON form; see `json_forms`. Masking leaves null and empty text as they are.
 """
 
 import contextlib
 import hashlib
-import operator
-import re
 from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
-from collect_node.plugin import Type, ordering, types
+from collect_node.plugin import Type, types
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.values import convert_value
 from plugins import formats
 from plugins.files.reading.casts import ColumnType, build_cast
 
-_OPERATOR = re.compile("!=|<=|>=|==?|<|>")
-_QUOTED_TEXT = re.compile(r'"[^"]*"')
-_WORD = re.compile(r"\w+|[^\W\d][\w.@-]*")
-_SQL_WORDS = ("null", "unknown", "current_date", "current_time", "current_timestamp", "localtimestamp", "sysdate")
-_COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 LAYOUT_WORDS: dict[str, ColumnType] = {
     **dict.fromkeys(types.INTEGER_RANGES, "integer"),
     **dict.fromkeys((*types.FLOAT_KINDS, "decimal"), "number"),
@@ -45,89 +37,6 @@ ColumnTransform = Callable[[Sequence[Any]], Sequence[Any]]
 """Gives the new values of a column. A ValueError stands for a value that cannot be changed, and is passed on."""
 MaskKind = Literal["hash", "last4", "redact"]
 REDACTED = "***"
-
-
-class Condition(NamedTuple):
-    """`test` checks the value of `field`, which is None if the field is missing.
-
-    `word`: the value, if it is a text without quotes. The user may have meant a field.
-    `value`: the value without its quotes.
-    """
-
-    field: str
-    test: Callable[[Any], bool]
-    word: str
-    value: str
-    is_equality: bool
-
-    def suits_type(self, kind: str, *, is_inferred: bool) -> bool:
-        """Check whether a field of this kind can be compared with the value. An inferred one may still equal "NA"."""
-        if is_inferred and self.is_equality:
-            return True
-        key = _to_sort_key(self.value)
-        if key is None or kind not in LAYOUT_WORDS or self.value.lstrip("-").lower() in ("infinity", "nan"):
-            return True
-        return key[0] == (ordering.INSTANT if LAYOUT_WORDS[kind] in ("date", "timestamp") else ordering.NUMBER)
-
-
-def compile_condition(text: str) -> Condition:
-    """Return the test that a condition describes. Raises ValueError.
-
-    `= ""` is true if the field is null, empty or missing. `<`, `<=`, `>` and `>=` are true only if both values are of
-    the same kind. Compared with a number, a boolean is 0 or 1.
-    """
-    match = _OPERATOR.search(text)
-    field, value = (text[: match.start()].strip(), text[match.end() :].strip()) if match else ("", "")
-    if match is None or not field or not value:
-        raise ValueError("it needs a field, a comparison and a value")
-    symbol = match[0]
-    value, word = _parse_operand(symbol, value)
-    expected = _to_sort_key(value)
-    is_number = expected is not None and expected[0] == ordering.NUMBER
-
-    def read_key(given: Any) -> ordering.SortKey | None:
-        return _to_sort_key(int(given) if is_number and isinstance(given, bool) else given)
-
-    if symbol not in _COMPARISONS:
-        equal = symbol != "!="
-        return Condition(field, lambda given: (read_key(given) == expected) is equal, word, value, is_equality=True)
-    if expected is None:
-        raise ValueError(f"{symbol} cannot be used with an empty value")
-    compare = _COMPARISONS[symbol]
-    domain = expected[0]
-
-    def matches_value(given: Any) -> bool:
-        key = read_key(given)
-        return key is not None and key[0] == domain and bool(compare(key, expected))
-
-    return Condition(field, matches_value, word, value, is_equality=False)
-
-
-def _parse_operand(symbol: str, text: str) -> tuple[str, str]:
-    """Return the value on the right side of a condition, and its `Condition.word`. Raises ValueError."""
-    if _QUOTED_TEXT.fullmatch(text):
-        return text[1:-1], ""
-    if text.lower() in ("true", "false"):
-        return text.lower(), ""
-    key = _to_sort_key(text)
-    if key is not None and key[0] in (ordering.NUMBER, ordering.INSTANT):
-        return text, ""
-    if text.lower() in _SQL_WORDS:
-        raise ValueError(f'{text} is SQL, which is not supported; = "" finds null, and a date is written 2024-01-31')
-    if text.lower() in ("none", "nil"):
-        raise ValueError(
-            f'{text} may mean null or a word; write "" for null, or "{text}" in double quotes for the word'
-        )
-    if symbol in _COMPARISONS or not _WORD.fullmatch(text):
-        raise ValueError(
-            f"{text} is not a single value. Put a text in double quotes, and give several conditions as a list. "
-            "AND, OR, expressions and comparisons of two fields are not supported"
-        )
-    return text, text
-
-
-def _to_sort_key(value: Any) -> ordering.SortKey | None:
-    return ordering.to_sort_key(to_text(value) if isinstance(value, bool | list | dict) else value)
 
 
 def list_null_texts(target: Type, null: Collection[str]) -> frozenset[str]:

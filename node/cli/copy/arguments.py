@@ -30,6 +30,7 @@ from plugins.registry import Registry
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
+_COMPUTED_COLUMN = re.compile(r'\s*(?:"(?P<quoted>[^"]+)"|(?P<plain>[\w.]+))\s*=(?!=)(?P<expression>.+)', re.DOTALL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +42,8 @@ class CopyArguments:
     tables: tuple[str, ...] = ()
     schema: str = ""
     query: str = ""
+    where: tuple[str, ...] = ()
+    compute: tuple[str, ...] = ()
     sink_table: str = ""
     incremental: str = ""
     key: tuple[str, ...] = ()
@@ -137,6 +140,7 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
+    _add_expressions(task, arguments)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table
         sink |= (
@@ -148,6 +152,21 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft
+
+
+def _add_expressions(task: Table, arguments: CopyArguments) -> None:
+    """Put `--where` and `--compute` before the other transforms, so that they see the values of the source."""
+    step: Table = {"where": [*arguments.where]} if arguments.where else {}
+    for text in arguments.compute:
+        if (match := _COMPUTED_COLUMN.fullmatch(text)) is None:
+            raise UsageError(f'--compute {text}: write NAME = EXPRESSION, such as --compute "total = price * qty"')
+        name = match["quoted"] or match["plain"]
+        if name in step.setdefault("compute", {}):
+            raise UsageError(f"--compute gives {name!r} two expressions; remove one, or give it another name")
+        step["compute"][name] = match["expression"].strip()
+    if step:
+        others = task.get("transform", [])
+        task["transform"] = [{"plugin": "fields", **step}, *(others if isinstance(others, list) else [others])]
 
 
 def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> None:

@@ -26,6 +26,10 @@ def copy_data(
     ] = (),
     schema: Annotated[Text, Parameter(help="The schema of the source's tables. In PostgreSQL by default public.")] = "",
     query: Annotated[Text, Parameter(help="Copy the result of this SELECT.")] = "",
+    where: Annotated[RepeatedOption, Parameter(help="Copy only the rows that meet this SQL condition.")] = (),
+    compute: Annotated[
+        RepeatedOption, Parameter(help="Add or replace a column with SQL, such as 'total = price * qty'.")
+    ] = (),
     sink_table: Annotated[Text, Parameter(help="The name of the table or subfolder in the sink.")] = "",
     incremental: Annotated[Text, Parameter(help="A column that grows. The next call copies only newer rows.")] = "",
     key: Annotated[RepeatedOption, Parameter(help="The columns by which a database sink updates its rows.")] = (),
@@ -53,6 +57,7 @@ def copy_data(
     For example:
 
         collect copy sales.csv sales.parquet
+        collect copy orders.csv shop.db --where "status = 'paid'" --compute "total = price * qty"
         collect copy postgresql://me@localhost/shop lake/
         collect copy mysql://me@db/shop postgresql://me@dwh/reports --table orders --incremental updated_at
         collect copy https://api.example.org/items - | jq .
@@ -75,7 +80,7 @@ def copy_data(
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
-        follow=follow, keep_slot=keep_slot,
+        follow=follow, keep_slot=keep_slot, where=where, compute=compute,
     )  # fmt: skip
     if save is not None:
         session.save_task(arguments, save, yes=yes)

@@ -12,7 +12,6 @@ Invariant: while a task hides a field, a table or a column reaches its sinks onl
 task names it, or the user has accepted it.
 """
 
-import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -34,7 +33,7 @@ SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
 MAX_LISTED_NAMES = 20
 _MARKERS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
-_PLAIN_NAME = re.compile(r"[\w.]+")
+_EXPRESSION_OPTIONS = ("where", "compute")
 _OPEN_KINDS = ("json", "map", "null")
 """The types whose values may have fields that the schema does not show."""
 
@@ -83,8 +82,11 @@ class StreamNames:
         self.uses = [use for use in self.uses if use.name not in optional]
 
     def _add_step(self, index: int, names: TransformNames, *, is_shared: bool) -> None:
-        # A filter has no harmless meaning for a table without its field: it would keep all rows, or none.
-        self.uses += [FieldUse(index, option, name, is_shared and option != "where") for option, name in names.uses]
+        # An expression has no harmless meaning for a table without its field: a filter would keep all rows, or none.
+        self.uses += [
+            FieldUse(index, option, name, is_shared and option not in _EXPRESSION_OPTIONS)
+            for option, name in names.uses
+        ]
         self.named.update(names.outputs)
         self.evolves = self.evolves or names.accepts_new_fields
 
@@ -131,9 +133,9 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) ->
         message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
     else:
         message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
-    if use.option == "where" and not _PLAIN_NAME.fullmatch(use.name):
-        message += " where is not SQL: it compares one field with one value"
-    elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
+    if use.option in _EXPRESSION_OPTIONS:
+        message += f" If you mean a text, put it in single quotes: '{use.name}'."
+    if use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
     return Permanent(message, code="field")
 

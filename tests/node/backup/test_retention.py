@@ -90,7 +90,7 @@ def test_an_erasure_says_that_a_cursor_stays(collect: CliRunner) -> None:
     assert "the cursor" in collect("task erase n 2 --task cursors --yes -o json", PARTLY)
 
 
-@pytest.mark.parametrize(("field", "value", "literal"), [("who", "bob", '"bob"'), ("n", "17", "17")])
+@pytest.mark.parametrize(("field", "value", "literal"), [("who", "bob", "'bob'"), ("n", "17", "17")])
 def test_an_erasure_names_a_definition_with_the_value(collect: CliRunner, field: str, value: str, literal: str) -> None:
     name = f"filtered-{field}"
     spec = make_task(collect.root, name) | {"transform": [{"plugin": "fields", "where": f"{field} != {literal}"}]}

@@ -37,7 +37,16 @@ TEXTS = (
     *("2024-01-31T10:00:00+02:00", "2024-01-31T23:59:60Z", "9999-12-31T23:59:59-02", "2024-01-31T10:00:00+24:00"),
     *("10:00:00", "infinity", "6f1e8c2a-0000-4000-8000-000000000000", "Zürich 1234"),
 )
-CONDITIONS = ('a = ""', 'a != ""', "a > 0", "a = 1", "b >= 2000-01-01", "b = true", 'b < "m"', "a.a = 1", "absent = 1")
+CONDITIONS = ("a IS NULL", "a IS NOT NULL", "a > 0", "a = b", "b >= '2000-01-01'", "b < 'm'", "a.a = 1", "absent = 1")
+COMPUTED: tuple[dict[str, str], ...] = (
+    {},
+    {},
+    {},
+    {},
+    {"d": "c"},
+    {"d": "CAST(c AS TEXT)", "e": "c IS NULL"},
+    {"d": "c * 2"},
+)
 
 
 def apply_typed(options: dict[str, Any], schema: Schema, records: Any) -> Batch:
@@ -79,6 +88,7 @@ def generate_options(draw: st.DrawFn) -> dict[str, Any]:
         "mask": masks,
         "mask_key": "key" if "hash" in masks.values() else "",
         "where": draw(st.lists(st.sampled_from(CONDITIONS), max_size=1)),
+        "compute": draw(st.sampled_from(COMPUTED)),
         "rename": draw(st.sampled_from([{}, {"a": "x"}, {"a": "b", "b": "a"}, {"a": "c"}])),
         "set": draw(st.sampled_from([{}, {"n": 1, "list": [1], "none": None}])),
         **draw(st.sampled_from([{}, {"drop": ["c"]}, {"keep": ["b", "a"]}])),
@@ -108,7 +118,7 @@ def test_columns_and_rows_give_the_same_result(batch: tuple[Schema, list[Any]], 
         try:
             return describe_result(apply_typed(options, schema, given_records))
         except Permanent as error:
-            if not str(error).startswith("where cannot compare"):
+            if error.code != "options":
                 raise
             return str(error)
 
@@ -226,6 +236,7 @@ def test_a_boolean_of_mysql_is_also_a_number() -> None:
     schema, records = Schema((Field("a", parse_type("boolean"), native=("mysql", "tinyint(1)")),)), [{"a": True}]
     for batch in (records, build_columns(schema, records)):
         for where in ("a = 1", "a = true", "a > 0"):
+            assert len(apply_typed({"where": where}, schema, batch).records) == 1
             assert list(apply_typed({"where": where, "types": {"a": "integer"}}, schema, batch).records) == [{"a": 1}]
         assert not apply_typed({"where": "a != 1"}, schema, batch).records
 
@@ -241,7 +252,7 @@ def test_json_columns_and_structs_are_flattened_and_masked() -> None:
             {"doc.email": "***", "home.city": None, "home.since": None},
         ]
         assert result.schema == build_schema(**{"home.city": "text", "home.since": "date"})
-        assert len(apply_typed({"where": "doc.email = a@b.c"}, schema, batch).records) == 2
+        assert len(apply_typed({"where": "doc.email = 'a@b.c'"}, schema, batch).records) == 2
 
 
 @pytest.mark.parametrize("option", [{"mask": {"user.email": "redact"}}, {"drop": ["user.email"]}])
@@ -268,7 +279,7 @@ def test_a_nested_value_is_never_passed_on_unmasked(
 
 def test_unreadable_json_is_a_dead_letter() -> None:
     schema, records = build_schema(a="json"), [{"a": JsonText("1e99999")}]
-    for options in ({"mask": {"a": "redact"}}, {"flatten": "."}, {"where": "a > 1"}, {"where": "a.b > 1"}):
+    for options in ({"mask": {"a": "redact"}}, {"flatten": "."}, {"where": "a.b > 1"}):
         result = apply_typed(options, schema, build_columns(schema, records))
         assert (list(result.records), [letter.raw for letter in result.rejected]) == ([], records)
 

@@ -68,7 +68,10 @@ def test_a_status_line_replaces_nothing_and_an_empty_file_is_named() -> None:
         (["-t", "zz*", "-t", "t"], 1, "has no table 'zz*'"),
         (["--incremental", "V"], 1, "did you mean 'v'?"),
         (["--sink-table", "r_{steam}"], 2, "did you mean {stream}?"),
-        (["--set", 'transform=[{"plugin": "fields", "where": "v != None"}]'], 2, "None may mean null"),
+        (["--where", "v != None"], 1, "where names 'None'"),
+        (["--where", "v != NULL"], 2, "IS NOT NULL"),
+        (["--compute", "w = V + 1"], 1, "did you mean 'v'?"),
+        (["--compute", "v + 1"], 2, "NAME = EXPRESSION"),
     ],
 )
 def test_a_wrong_name_stops_a_copy(options: list[str], code: int, expected: str) -> None:

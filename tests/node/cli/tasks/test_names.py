@@ -188,7 +188,8 @@ def test_a_misspelt_mask_stops_before_a_row_is_written(origin: Origin) -> None:
         {"keep": ["id", "emial"]},
         {"rename": {"emial": "mail"}},
         {"types": {"emial": "text"}},
-        {"where": 'emial != ""'},
+        {"where": "emial <> ''"},
+        {"compute": {"lower": "lower(emial)"}},
         {"flatten": ".", "mask": {"EMAIL": "redact"}},
     ],
     ids=str,
@@ -240,7 +241,7 @@ def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> No
 
 @for_kinds(*KINDS)
 def test_a_renamed_column_never_empties_a_filtered_copy(origin: Origin) -> None:
-    origin.write_task(transform=[{"plugin": "fields", "where": 'email != ""'}])
+    origin.write_task(transform=[{"plugin": "fields", "where": "email <> ''"}])
     origin.run()
     origin.write_table(build_rows("e_mail"))
     assert "did you mean 'e_mail'?" in origin.run(fails=True)
@@ -303,9 +304,9 @@ def test_an_excluded_table_may_disappear(origin: Origin) -> None:
     [
         ({"transform": [MASK | {"stream": "peopel"}]}, "did you mean 'people'?"),
         ({"streams": {"peopel*": {"transform": [MASK]}}}, "did you mean 'people'?"),
-        ({"transform": [{"plugin": "fields", "where": "city = email"}]}, "cannot compare two fields"),
-        ({"transform": [{"plugin": "fields", "where": 'id > "1,5"'}]}, "cannot compare id"),
-        ({"transform": [{"plugin": "fields", "where": "NOT id = 1"}]}, "where is not SQL"),
+        ({"transform": [{"plugin": "fields", "where": 'city = "Ulm"'}]}, "put it in single quotes: 'Ulm'"),
+        ({"transform": [{"plugin": "fields", "where": "id > '1,5'"}]}, "write a number as 12.5"),
+        ({"transform": [{"plugin": "fields", "where": "city > 1"}]}, "city is text"),
         ({"transform": [{"plugin": "schema", "new_fields": "evolve", "required": ["emial"]}]}, "did you mean 'email'?"),
     ],
 )

@@ -166,7 +166,8 @@ async def test_a_transform_refuses_many_records_at_once(bench: JobHarness, store
     spec = {
         "transform": [
             {"plugin": "picky", "refuse": [2]},
-            {"plugin": "fields", "where": "n > 3", "types": {"n": "date"}, "formats": {"n": "epoch"}},
+            {"plugin": "fields", "where": "n > 3"},
+            {"plugin": "fields", "types": {"n": "date"}, "formats": {"n": "epoch"}},
         ]
     }
     report = await bench.run(job({"total": 6}, sink, spec=spec))
@@ -175,7 +176,7 @@ async def test_a_transform_refuses_many_records_at_once(bench: JobHarness, store
     summaries = [(letter.step, letter.position, letter.record, letter.reason) for letter in get_dead_letters(bench)]
     assert summaries[0] == ("transform picky", [6, 1, 1], {"n": 2}, "picky")
     assert summaries[1:] == [
-        ("transform fields", [6, 2, 5 + at], {"n": 4 + at, "seen": True}, f"n: '{4 + at}' is not a date")
+        ("transform fields", [6, 3, 3 + at], {"n": 4 + at, "seen": True}, f"n: '{4 + at}' is not a date")
         for at in range(3)
     ]
 

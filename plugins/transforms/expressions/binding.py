@@ -1,0 +1,210 @@
+"""Checks an expression against the types of its inputs, and writes the SQL that evaluates it.
+
+DuckDB casts text to the type of a number beside it, and rounds: `qty = '2.6'` would be true for 3. So a quoted number
+becomes a number, any other text beside a number is refused, and a cast from text to an integer fails for a fraction.
+A constant that does not fit its type is refused here, because it would fail in every row.
+"""
+
+import datetime as dt
+import re
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import duckdb
+import pyarrow as pa
+
+from collect_node.plugin import Type, arrow, types
+from plugins.transforms.expressions.engine import describe_error, quote_text
+from plugins.transforms.expressions.inputs import INTERVAL
+from plugins.transforms.expressions.syntax import Expression
+from plugins.transforms.expressions.trees import (
+    CLOCK,
+    INPUT,
+    InvalidExpression,
+    Node,
+    fill_template,
+    format_tree,
+    get_literal_kind,
+    list_arguments,
+    map_children,
+    parse_own_tree,
+)
+
+TABLE = "batch"
+_INTEGER_TYPE = re.compile(r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)")
+_NUMBER_TYPE = re.compile(rf"{_INTEGER_TYPE.pattern}|FLOAT|DOUBLE|DECIMAL\(\d+,\d+\)")
+_NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
+_UNSUPPORTED_TYPE = re.compile(r"\b(BIT|BIGNUM|VARIANT|GEOMETRY|UNION|TYPE|TIME WITH TIME ZONE)\b")
+_NAMED_TYPES = {"UUID": Type("uuid"), "JSON": types.JSON, "INTERVAL": INTERVAL}
+"""DuckDB gives the first two to Arrow as text."""
+_SPOIL_FRACTION = r"regexp_replace($1, '^(.*\.[0-9]*[1-9].*|.*[0-9.][eE]-.*)$', '\1 (not a whole number)')"
+"""Makes the cast to an integer fail. `error()` cannot be used, because `TRY` does not catch it."""
+_LITERAL_TYPES = {"INTEGER": "INTEGER", "NUMERIC": "DOUBLE", "NULL_LITERAL": ""}
+_CAST_REMEDY = "use CAST(... AS ...) in the expression, or give the field another type with `types`"
+
+
+class BoundExpression(NamedTuple):
+    """`sql` reads the table `TABLE`. `guarded_sql` gives null for a row that fails.
+
+    For the other rows it gives true or false if it is a condition, and otherwise a struct with the `value`.
+    """
+
+    label: str
+    sql: str
+    guarded_sql: str
+    type: Type
+
+
+class ArrowStream:
+    """Hands a table to DuckDB as a plain stream. For a `pyarrow.Table` it would import `pyarrow.dataset`."""
+
+    def __init__(self, table: pa.Table) -> None:
+        self._table = table
+
+    def __arrow_c_schema__(self) -> object:
+        return self._table.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        return self._table.__arrow_c_stream__(requested_schema)
+
+
+def name_column(index: int) -> str:
+    """Name an input in queries. DuckDB ignores the case of names, so a field cannot keep its own."""
+    return f"_input_{index}"
+
+
+def restore_names(message: str, inputs: Sequence[str]) -> str:
+    """Put the names of the fields back into a message of DuckDB."""
+    names = {name_column(index): name for index, name in enumerate(inputs)}
+    return re.sub(r"_input_\d+", lambda match: names.get(match[0], match[0]), message)
+
+
+class ExpressionBinder:
+    """Binds expressions to the `inputs`, whose types are those of the empty table `TABLE` of the cursor."""
+
+    def __init__(self, cursor: duckdb.DuckDBPyConnection, inputs: Sequence[str], now: dt.datetime) -> None:
+        self._cursor = cursor
+        self._inputs = inputs
+        self._now = now
+        relation = cursor.sql(f"FROM {TABLE}")
+        self._column_types = dict(zip(relation.columns, map(str, relation.types), strict=True))
+
+    def bind_expression(self, expression: Expression, *, is_condition: bool) -> BoundExpression:
+        """Raises InvalidExpression."""
+        try:
+            tree = self._bind_node(expression.tree)
+            sql = format_tree(tree)
+            result_type = self._find_result_type(sql)
+        except (duckdb.ProgrammingError, duckdb.DataError, duckdb.NotSupportedError) as error:
+            problem = restore_names(describe_error(error), self._inputs).partition(". You might need")[0]
+            raise InvalidExpression(problem, _CAST_REMEDY) from None
+        if not is_condition:
+            return BoundExpression(expression.label, sql, f"TRY(struct_pack(value := {sql}))", result_type)
+        if result_type not in (types.BOOLEAN, types.NULL):
+            raise InvalidExpression(f"it gives {result_type}, not true or false", "compare it, as in qty > 0")
+        verdict = format_tree(_guard_condition(tree, is_negated=False))
+        return BoundExpression(expression.label, sql, verdict, types.BOOLEAN)
+
+    def _find_result_type(self, sql: str) -> Type:
+        relation = self._cursor.sql(f"SELECT {sql} AS value FROM {TABLE}")  # noqa: S608 -- from the checked tree
+        name = str(relation.types[0])
+        if name in _NAMED_TYPES:
+            return _NAMED_TYPES[name]
+        arrow_type = relation.to_arrow_table().schema.types[0]
+        if not (_UNSUPPORTED_TYPE.search(name) or "interval" in str(arrow_type).replace("interval:", "")):
+            return arrow.from_arrow_type(arrow_type)
+        raise InvalidExpression(f"no sink can store its type {name}", "cast it to TEXT")
+
+    def _bind_node(self, node: Node) -> Node:
+        if node["class"] == INPUT:
+            return parse_own_tree(name_column(self._inputs.index(node["name"])))
+        if node["class"] == CLOCK:
+            moment = self._now.astimezone(dt.UTC).replace(tzinfo=None)
+            return parse_own_tree(f"CAST(TIMESTAMP '{moment}' AS {node['sql_type']})")
+        node = map_children(node, self._bind_node)
+        if node["class"] == "CAST":
+            return self._check_cast(node)
+        is_length = node["class"] == "FUNCTION" and node["function_name"].lower() in ("len", "length")
+        if is_length and any(self._find_type(argument) == "JSON" for argument in list_arguments(node)):
+            raise InvalidExpression("the length of JSON is ambiguous", "use json_array_length(), or cast it to TEXT")
+        if node["class"] == "FUNCTION" and node["function_name"].lower() == "timezone":
+            self._check_time_zone(list_arguments(node))
+        numbers = self._check_operands(_list_operands(node))
+        return map_children(node, lambda child: numbers.get(id(child), child)) if numbers else node
+
+    def _find_type(self, node: Node) -> str:
+        """Return the name of the SQL type; "" if it is unknown, as for the parameter of a lambda."""
+        if node["class"] == "COLUMN_REF":
+            return self._column_types.get(node["column_names"][0], "")
+        if (kind := get_literal_kind(node)) in _LITERAL_TYPES:
+            return _LITERAL_TYPES[kind]
+        try:
+            return str(self._cursor.sql(f"SELECT {format_tree(node)} FROM {TABLE}").types[0])  # noqa: S608 -- as above
+        except duckdb.BinderException:
+            return ""
+
+    def _check_cast(self, cast: Node) -> Node:
+        target = self._find_type(cast | {"child": parse_own_tree("NULL")})
+        is_constant = get_literal_kind(cast["child"]) == "STRING"
+        if _INTEGER_TYPE.fullmatch(target) and self._find_type(cast["child"]) == "VARCHAR":
+            cast = cast | {"child": fill_template(_SPOIL_FRACTION, cast["child"])}
+        if is_constant:
+            self._cursor.execute(f"SELECT {format_tree(cast)} IS NULL").fetchall()
+        return cast
+
+    def _check_time_zone(self, arguments: Sequence[Node]) -> None:
+        if arguments and get_literal_kind(arguments[0]) == "STRING":
+            try:
+                self._cursor.execute(f"SELECT timezone({format_tree(arguments[0])}, now()) IS NULL").fetchall()
+            except duckdb.NotSupportedError as error:
+                raise InvalidExpression(describe_error(error), "write a name such as 'Europe/Berlin'") from None
+
+    def _check_operands(self, operands: Sequence[Node]) -> dict[int, Node]:
+        """Check expressions that get a common type. Returns the numbers for the quoted ones, by their `id`."""
+        texts = {id(node): node["literal"]["text"] for node in operands if get_literal_kind(node) == "STRING"}
+        kinds = [self._find_type(node) for node in operands if id(node) not in texts]
+        numbers = {}
+        if any(map(_NUMBER_TYPE.fullmatch, kinds)):
+            if "VARCHAR" in kinds or "JSON" in kinds:
+                raise InvalidExpression("it mixes text with a number", f"put the value in quotes, or {_CAST_REMEDY}")
+            numbers = {key: parse_own_tree(text) for key, text in texts.items() if _NUMBER.fullmatch(text)}
+        others = [text for key, text in texts.items() if key not in numbers]
+        if others and (kind := next((kind for kind in kinds if kind not in ("", "VARCHAR", '"NULL"')), "")):
+            try:
+                self._cursor.execute(
+                    f"SELECT CAST([{', '.join(map(quote_text, others))}] AS {kind}[]) IS NULL"
+                ).fetchall()
+            except duckdb.DataError as error:
+                remedy = "write a number as 12.5 and a date as '2024-01-31'; IS NULL finds a missing value"
+                remedy = "use ->> to read text from JSON" if kind == "JSON" else remedy
+                raise InvalidExpression(describe_error(error), remedy) from None
+        return numbers
+
+
+def _list_operands(node: Node) -> list[Node]:
+    """List the children of a node that DuckDB casts to a common type."""
+    match node["class"]:
+        case "COMPARISON":
+            return [node["left"], node["right"]]
+        case "BETWEEN":
+            return [node["input"], node["lower"], node["upper"]]
+        case "OPERATOR" if node["type"] in ("COMPARE_IN", "COMPARE_NOT_IN", "OPERATOR_COALESCE"):
+            return [*node["children"]]
+        case "CASE":
+            return [*(check["then_expr"] for check in node["case_checks"]), node["else_expr"]]
+        case "FUNCTION" if node["function_name"].lower() in ("nullif", "greatest", "least", "if"):
+            return list_arguments(node)[node["function_name"].lower() == "if" :]
+    return []
+
+
+def _guard_condition(node: Node, *, is_negated: bool) -> Node:
+    """Return a condition that is true for the rows to keep, false for the others, and null for those that fail.
+
+    A part that fails does not count if the others decide, as in `qty <> 0 AND total / qty > 5`. That holds in whatever
+    order DuckDB evaluates them. Null is free to mean failure, because each unknown part gets the value that rejects.
+    """
+    if node["class"] == "CONJUNCTION":
+        return map_children(node, lambda child: _guard_condition(child, is_negated=is_negated))
+    if node["type"] == "OPERATOR_NOT":
+        return map_children(node, lambda child: _guard_condition(child, is_negated=not is_negated))
+    return fill_template(f"TRY(coalesce(CAST($1 AS BOOLEAN), {is_negated}))", node)

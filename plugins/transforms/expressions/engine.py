@@ -1,0 +1,86 @@
+"""The DuckDB instance that all expressions of a process share. It reaches no file, address or extension."""
+
+import contextlib
+import functools
+import threading
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+MAX_CPU_SECONDS = 10.0
+"""For one query. Ordinary expressions need a hundredth of a second, and the node kills a worker after 60."""
+_POLL_SECONDS = 0.25
+_CONFIG: dict[str, str | bool | int | float | list[str]] = {
+    "threads": 1,
+    "temp_directory": "",
+    "autoinstall_known_extensions": False,
+    "autoload_known_extensions": False,
+    "allow_community_extensions": False,
+    "allow_persistent_secrets": False,
+    "python_enable_replacements": False,
+}
+_SETTINGS = (
+    "TimeZone = 'UTC'",
+    "Calendar = 'gregorian'",
+    "ieee_floating_point_ops = false",  # otherwise 7 / 0 is infinity
+    "enable_optimizer = false",  # it would hand conditions to pyarrow, and leave out parts that may fail
+    "http_proxy = ''",
+    "enable_external_access = false",
+    "lock_configuration = true",
+)
+
+
+@functools.cache
+def _create_instance() -> "DuckDBPyConnection":
+    import duckdb
+
+    db = duckdb.connect(config=_CONFIG)
+    db.execute("; ".join(f"SET GLOBAL {setting}" for setting in _SETTINGS))
+    return db
+
+
+@contextlib.contextmanager
+def open_cursor() -> Iterator["DuckDBPyConnection"]:
+    """Open a cursor for the calling thread. After a fatal error, the next caller gets a new instance."""
+    import duckdb
+
+    try:
+        with _create_instance().cursor() as cursor:
+            yield cursor
+    except (duckdb.FatalException, duckdb.InternalException):
+        _create_instance.cache_clear()
+        raise
+
+
+@contextlib.contextmanager
+def limit_cpu_time(cursor: "DuckDBPyConnection") -> Iterator[None]:
+    """Interrupt the queries of a cursor after `MAX_CPU_SECONDS`. They then raise `duckdb.InterruptException`."""
+    deadline = time.process_time() + MAX_CPU_SECONDS
+    done = threading.Event()
+
+    def watch_queries() -> None:
+        while not done.wait(_POLL_SECONDS):
+            if time.process_time() > deadline:
+                cursor.interrupt()
+
+    watcher = threading.Thread(target=watch_queries, name="expression-limit", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        done.set()
+        watcher.join()
+
+
+def quote_text(text: str) -> str:
+    """Return an SQL literal. Parameters are not used, because DuckDB would import pandas to inspect them."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def describe_error(error: Exception) -> str:
+    """Return the first line of DuckDB's message without its class. The other lines show our query."""
+    line = str(error).partition("\n")[0]
+    return line.partition(" Error: ")[2].partition(". Use TRY(")[0].rstrip(".") or line

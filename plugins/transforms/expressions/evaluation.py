@@ -1,0 +1,327 @@
+"""Evaluates the conditions or the computed columns of a transform on batches, and finds the rows that fail.
+
+A query costs about 2 ms whatever its size, so a batch takes one query for each combination of types that it has. If
+that fails, a second one with `TRY` finds the rows. The few errors that `TRY` does not catch are found by halving.
+"""
+
+import contextlib
+import datetime as dt
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import duckdb
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import Field, JsonText, Permanent, Type, arrow, types
+from collect_node.plugin.values import convert_value, infer_type, to_json_value
+from plugins.transforms.expressions import engine
+from plugins.transforms.expressions.binding import (
+    TABLE,
+    ArrowStream,
+    BoundExpression,
+    ExpressionBinder,
+    name_column,
+    restore_names,
+)
+from plugins.transforms.expressions.inputs import (
+    INTERVAL,
+    MAX_DIGITS,
+    InputColumn,
+    RowGroup,
+    Signature,
+    cast_arrow_column,
+    group_rows,
+    to_arrow_type,
+)
+from plugins.transforms.expressions.syntax import Expression
+from plugins.transforms.expressions.trees import InvalidExpression
+
+MAX_EXPLAINED_ROWS = 50
+"""The failed rows of a query that get DuckDB's own message. Each costs a query."""
+MAX_HALVINGS = 1000
+MAX_SIGNATURES = 1024
+_MAX_GUESSES = 27
+_NULL_GUESSES = (types.NULL, Type("timestamp"), types.TEXT)
+"""The types to try for a value that is null and has no type, because `year(NULL)` is ambiguous."""
+_AMBIGUOUS = "Could not choose a best candidate"
+_ROW_ERRORS = (duckdb.DataError, duckdb.InvalidInputException, duckdb.NotSupportedError, duckdb.BinderException)
+
+
+class Results(NamedTuple):
+    """One column and one field, without a name, for each expression. All conditions together give a single column.
+
+    `errors`: the index of each row that has failed -> the reason. Its values are None.
+    """
+
+    columns: list[Any]
+    fields: list[Field]
+    errors: dict[int, str]
+
+
+class _Query(NamedTuple):
+    """`signature`: with the types that were guessed for nulls."""
+
+    signature: Signature
+    expressions: list[BoundExpression]
+
+
+class Evaluator:
+    """Evaluates expressions on rows. `inputs`: the fields that they read. `now`: the start of the run.
+
+    Both methods raise Permanent if an expression does not suit the types in the schema, or takes too long.
+    """
+
+    def __init__(self, expressions: Sequence[Expression], now: dt.datetime, *, are_conditions: bool) -> None:
+        self.inputs = list(dict.fromkeys(name for expression in expressions for name in expression.inputs))
+        self._expressions = expressions
+        self._now = now
+        self._are_conditions = are_conditions
+        self._queries: dict[Signature, _Query | str] = {}
+        """A text is the reason why the expressions do not bind."""
+        self._parts = []
+        if len(expressions) > 1 and not are_conditions:
+            self._parts = [Evaluator([expression], now, are_conditions=False) for expression in expressions]
+
+    def evaluate_columns(self, columns: Mapping[str, InputColumn], count: int) -> Results | None:
+        """Evaluate `count` rows of Arrow columns. None: they have mixed types or a row fails, so pass them as lists."""
+        arrays = [cast_arrow_column(column) for column in columns.values()]
+        if any(array is None for array in arrays):
+            return None
+        with self._open_cursor() as cursor:
+            if (query := self._bind_schema(cursor, columns)) is None:
+                return None
+            table = _build_table(arrays, query.signature, count)
+            outputs, failed = self._run_query(cursor, query, table)
+        if failed:
+            return None
+        fields = self._build_fields(self._list_types(query), columns)
+        return Results([*map(_convert_output, outputs, fields)], fields, {})
+
+    def evaluate_rows(self, columns: Mapping[str, InputColumn], count: int) -> Results:
+        """Evaluate `count` rows of lists. The values of an inferred field are in their JSON form."""
+        if self._parts and not all(column.is_declared for column in columns.values()):
+            return self._evaluate_parts(columns, count)
+        errors: dict[int, str] = {}
+        width = 1 if self._are_conditions else len(self._expressions)
+        outputs: list[list[Any]] = [[None] * count for _ in range(width)]
+        seen: list[set[Type]] = [set() for _ in range(width)]
+        with self._open_cursor() as cursor:
+            expected = self._bind_schema(cursor, columns)
+            groups = group_rows(columns, count, errors, merges_nulls=True) if count else []
+            if any(isinstance(self._find_query(cursor, group.signature), str) for group in groups):
+                groups = group_rows(columns, count, errors, merges_nulls=False)
+            for group in groups:
+                for index, (kind, values) in enumerate(self._evaluate_group(cursor, columns, group, errors)):
+                    for row, value in zip(group.rows, values, strict=True):
+                        outputs[index][row] = value
+                    if values.count(None) < len(values):
+                        seen[index].add(kind)
+        if expected and all(column.expected_type != types.NULL for column in columns.values()):
+            kinds = self._list_types(expected)
+        else:
+            kinds = [*map(_choose_type, seen, outputs)]
+        fields = self._build_fields(kinds, columns)
+        if fields[0].inferred:
+            outputs = [[*map(to_json_value, values)] for values in outputs]
+        return Results(outputs, fields, errors)
+
+    def _evaluate_parts(self, columns: Mapping[str, InputColumn], count: int) -> Results:
+        """Evaluate each expression alone. Together, their inputs could have very many combinations of types."""
+        parts = [part.evaluate_rows({name: columns[name] for name in part.inputs}, count) for part in self._parts]
+        errors = {row: reason for part in reversed(parts) for row, reason in part.errors.items()}
+        return Results([part.columns[0] for part in parts], [part.fields[0] for part in parts], errors)
+
+    def _build_fields(self, kinds: Sequence[Type], columns: Mapping[str, InputColumn]) -> list[Field]:
+        if self._are_conditions:
+            return [Field("", types.BOOLEAN)]
+        inputs = ([columns[name] for name in expression.inputs] for expression in self._expressions)
+        return [*map(_build_field, kinds, inputs)]
+
+    @contextlib.contextmanager
+    def _open_cursor(self) -> Iterator[duckdb.DuckDBPyConnection]:
+        option = "where" if self._are_conditions else "compute"
+        remedy = "simplify the expression, or lower limits.batch_records"
+        try:
+            with engine.open_cursor() as cursor:
+                yield cursor
+        except duckdb.InterruptException:
+            message = f"{option} has computed for more than {engine.MAX_CPU_SECONDS:g} seconds on one batch; {remedy}"
+            raise Permanent(message, code="expression") from None
+        except (duckdb.Error, MemoryError) as error:  # its text may show a masked value
+            raise Permanent(f"{option} has failed with {type(error).__name__}; {remedy}", code="expression") from None
+
+    def _list_types(self, query: _Query) -> list[Type]:
+        return [types.BOOLEAN] if self._are_conditions else [expression.type for expression in query.expressions]
+
+    # ---- binding
+
+    def _bind_schema(self, cursor: duckdb.DuckDBPyConnection, columns: Mapping[str, InputColumn]) -> _Query | None:
+        """Bind the expressions to the types of the schema. None: only the values can tell whether they bind."""
+        query = self._find_query(cursor, tuple(column.expected_type for column in columns.values()))
+        if not isinstance(query, str):
+            return query
+        is_open = _AMBIGUOUS in query and any(column.expected_type == types.NULL for column in columns.values())
+        if is_open or any(column.is_mixed_text for column in columns.values()):
+            return None
+        raise Permanent(query, code="options")
+
+    def _find_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
+        if signature not in self._queries:
+            if len(self._queries) >= MAX_SIGNATURES:
+                self._queries.clear()
+            query = self._bind_expressions(cursor, signature)
+            if isinstance(query, str) and _AMBIGUOUS in query:
+                guesses = itertools.product(*(_NULL_GUESSES if kind == types.NULL else [kind] for kind in signature))
+                attempts = (
+                    self._bind_expressions(cursor, guess) for guess in itertools.islice(guesses, 1, _MAX_GUESSES)
+                )
+                query = next((attempt for attempt in attempts if not isinstance(attempt, str)), query)
+            self._queries[signature] = query
+        return self._queries[signature]
+
+    def _bind_expressions(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
+        cursor.register(TABLE, ArrowStream(_build_table([pa.nulls(0)] * len(signature), signature, 0)))
+        binder = ExpressionBinder(cursor, self.inputs, self._now)
+        bound = []
+        for expression in self._expressions:
+            try:
+                bound.append(binder.bind_expression(expression, is_condition=self._are_conditions))
+            except InvalidExpression as error:
+                typed = zip(self.inputs, signature, strict=True)
+                listed = ", ".join(f"{name} is {kind}" for name, kind in typed if name in expression.inputs)
+                return f"{expression.label}: {error.problem}{f' ({listed})' if listed else ''}; {error.remedy}"
+        return _Query(signature, bound)
+
+    # ---- evaluation
+
+    def _evaluate_group(
+        self,
+        cursor: duckdb.DuckDBPyConnection,
+        columns: Mapping[str, InputColumn],
+        group: RowGroup,
+        errors: dict[int, str],
+    ) -> list[tuple[Type, list[Any]]]:
+        """Return the type and the values of each result; nothing if the expressions do not suit these rows."""
+        query = self._find_query(cursor, group.signature)
+        if isinstance(query, str):
+            if (
+                group.signature == tuple(column.expected_type for column in columns.values())
+                and _AMBIGUOUS not in query
+            ):
+                raise Permanent(query, code="options")
+            errors |= {row: query for row in group.rows if row not in errors}
+            return []
+        table = _build_table(group.arrays, query.signature, len(group.rows))
+        outputs, failed = self._run_query(cursor, query, table)
+        for number, (index, expression) in enumerate(failed.items()):
+            reason = f"{expression.label} cannot be computed for this row"
+            if number < MAX_EXPLAINED_ROWS:
+                reason += self._explain_failure(cursor, expression, table.slice(index, 1))
+            errors.setdefault(group.rows[index], reason)
+        return [
+            (kind, _list_values(output, kind)) for kind, output in zip(self._list_types(query), outputs, strict=True)
+        ]
+
+    def _run_query(
+        self, cursor: duckdb.DuckDBPyConnection, query: _Query, table: pa.Table
+    ) -> tuple[list[pa.ChunkedArray], dict[int, BoundExpression]]:
+        """Return the results, and an expression that has failed for each row in which one has."""
+        items = [expression.sql for expression in query.expressions]
+        if self._are_conditions:  # in CASE, a part is evaluated only for the rows that the others leave open
+            items = [f"CASE WHEN ({') AND ('.join(items)}) THEN true ELSE false END"]
+        with contextlib.suppress(*_ROW_ERRORS):
+            return _select_items(cursor, items, table), {}
+        outputs = [_select_guarded(cursor, expression, table) for expression in query.expressions]
+        rejects = outputs[0]
+        for output in outputs[1:] if self._are_conditions else ():
+            rejects = pc.and_kleene(rejects, output)
+        failed: dict[int, BoundExpression] = {}
+        for expression, output in zip(query.expressions, outputs, strict=True):
+            has_failed = pc.and_(output.is_null(), rejects.is_null()) if self._are_conditions else output.is_null()
+            failed = dict.fromkeys(pc.indices_nonzero(has_failed.combine_chunks()).to_pylist(), expression) | failed
+        return [rejects] if self._are_conditions else [pc.struct_field(output, "value") for output in outputs], failed
+
+    def _explain_failure(self, cursor: duckdb.DuckDBPyConnection, expression: BoundExpression, row: pa.Table) -> str:
+        """Quote DuckDB's message as a whole. It may show any part of a hidden value, so the node hides all of it."""
+        try:
+            _select_items(cursor, [expression.sql], row)
+        except _ROW_ERRORS as error:
+            return f": {restore_names(engine.describe_error(error), self.inputs)[:300]!r}"
+        return ""
+
+
+def _build_table(arrays: Sequence[Any], signature: Signature, count: int) -> pa.Table:
+    columns = {
+        name_column(index): pa.nulls(count, to_arrow_type(kind)) if array.type == pa.null() else array
+        for index, (array, kind) in enumerate(zip(arrays, signature, strict=True))
+    }
+    return pa.table(columns or {"nothing": pa.nulls(count)})
+
+
+def _select_items(cursor: duckdb.DuckDBPyConnection, items: Sequence[str], table: pa.Table) -> list[pa.ChunkedArray]:
+    cursor.register(TABLE, ArrowStream(table))
+    named = ", ".join(f"{item} AS value_{index}" for index, item in enumerate(items))
+    with engine.limit_cpu_time(cursor):
+        relation = cursor.sql(f"SELECT {named} FROM {TABLE}")  # noqa: S608 -- from the checked tree
+        return list(relation.to_arrow_table().columns)
+
+
+def _select_guarded(cursor: duckdb.DuckDBPyConnection, expression: BoundExpression, table: pa.Table) -> pa.ChunkedArray:
+    """Evaluate `guarded_sql`. Halve the rows if it fails nevertheless, as it does for an unknown time zone."""
+    items = [expression.guarded_sql]
+    result_type = _select_items(cursor, items, table.schema.empty_table())[0].type
+    chunks = []
+    pending = [table]
+    halvings = itertools.count(1)
+    while pending:
+        part = pending.pop()
+        try:
+            chunks += _select_items(cursor, items, part)[0].chunks
+        except _ROW_ERRORS:
+            if len(part) <= 1:
+                chunks.append(pa.nulls(len(part), result_type))
+            elif next(halvings) <= MAX_HALVINGS:
+                pending += [part.slice(len(part) // 2), part.slice(0, len(part) // 2)]
+            else:
+                message = f"{expression.label} fails for too many rows; check the names in it, such as of time zones"
+                raise Permanent(message, code="expression") from None
+    return pa.chunked_array(chunks, result_type)
+
+
+def _choose_type(seen: set[Type], values: Sequence[Any]) -> Type:
+    return next(iter(seen)) if len(seen) == 1 else infer_type(values)
+
+
+def _build_field(kind: Type, inputs: Sequence[InputColumn]) -> Field:
+    """A result is inferred if one of its inputs is, so that a sink widens its column for a later value."""
+    if kind.precision == MAX_DIGITS and any(column.has_open_scale for column in inputs):
+        kind = types.DECIMAL
+    return Field("", kind, inferred=not all(column.is_declared for column in inputs))
+
+
+def _convert_output(output: pa.ChunkedArray, field: Field) -> Any:
+    """Give a result of DuckDB the Arrow type of its field."""
+    target = arrow.to_arrow_type(field.type)
+    if output.type == target:
+        return output
+    if field.type.kind in ("uuid", "json", "interval", "decimal"):
+        return arrow.build_array(_list_values(output, field.type), field.type)
+    return output.cast(target)
+
+
+def _list_values(output: pa.ChunkedArray, kind: Type) -> list[Any]:
+    """Return the values of a result of DuckDB in their Python form."""
+    if kind == INTERVAL:
+        return [value and _format_interval(*value) for value in output.to_pylist()]
+    if kind.kind == "json":
+        return [None if text is None else JsonText(text) for text in output.to_pylist()]
+    if kind.kind == "uuid":
+        return [convert_value(text, kind) for text in output.to_pylist()]
+    return arrow.list_python_values(output)
+
+
+def _format_interval(months: int, days: int, nanoseconds: int) -> str:
+    return f"P{months}M{days}DT{Decimal(nanoseconds).scaleb(-9).normalize():f}S"

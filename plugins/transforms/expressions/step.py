@@ -1,0 +1,96 @@
+"""Filters a batch by `where`, and then adds the columns of `compute` to the rows that remain."""
+
+import datetime as dt
+from collections.abc import Callable, Collection, Mapping
+from itertools import chain
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Permanent, Record, Schema, types
+from plugins.transforms.expressions.evaluation import Evaluator, Results
+from plugins.transforms.expressions.inputs import InputColumn, read_record_column, read_table_column
+from plugins.transforms.expressions.syntax import Expressions
+
+CastInput = Callable[[str, InputColumn], InputColumn]
+"""Applies the option `types` to a field."""
+
+
+class ExpressionStep:
+    """The expressions of one transform in one run. `now`: the start of the run. Both methods may raise Permanent."""
+
+    def __init__(self, expressions: Expressions, now: dt.datetime, cast_input: CastInput) -> None:
+        self._cast_input = cast_input
+        self._names = [*expressions.computed]
+        self._aliases = {name for expression in expressions.list_all() for name in expression.aliases}
+        self._has_conditions = bool(expressions.conditions)
+        self._filter = Evaluator(expressions.conditions, now, are_conditions=True)
+        self._computation = Evaluator([*expressions.computed.values()], now, are_conditions=False)
+
+    def apply_to_table(self, table: pa.Table, schema: Schema) -> tuple[pa.Table, Schema] | None:
+        """Return the new table and its schema. None: the batch needs `apply_to_records`."""
+        present = table.column_names
+        self._refuse_ambiguous_names(schema, present)
+        if self._has_conditions:
+            if (results := self._evaluate_table(self._filter, table, schema)) is None:
+                return None
+            table = table.filter(results.columns[0])
+        if not self._names:
+            return table, schema
+        if (results := self._evaluate_table(self._computation, table, schema)) is None:
+            return None
+        columns = dict(zip(present, table.columns, strict=True)) | dict(zip(self._names, results.columns, strict=True))
+        return pa.table(columns), self._extend_schema(schema, present, results)
+
+    def apply_to_records(
+        self, records: dict[int, Record], schema: Schema, errors: dict[int, str]
+    ) -> tuple[dict[int, Record], Schema]:
+        """Return the new records by their numbers, and their schema. Those that fail are added to `errors`."""
+        present = dict.fromkeys(chain.from_iterable(dict.fromkeys(map(tuple, records.values()))))
+        self._refuse_ambiguous_names(schema, present)
+        if self._has_conditions:
+            [verdicts] = self._evaluate_records(self._filter, records, schema, errors).columns
+            judged = zip(records.items(), verdicts, strict=True)
+            records = {number: record for (number, record), is_kept in judged if is_kept and number not in errors}
+        if not self._names:
+            return records, schema
+        results = self._evaluate_records(self._computation, records, schema, errors)
+        extended = {
+            number: record | dict(zip(self._names, values, strict=True))
+            for (number, record), *values in zip(records.items(), *results.columns, strict=True)
+            if number not in errors
+        }
+        return extended, self._extend_schema(schema, present, results)
+
+    def _evaluate_table(self, evaluator: Evaluator, table: pa.Table, schema: Schema) -> Results | None:
+        declared = schema.index_fields()
+        columns = {}
+        for name in evaluator.inputs:
+            if (column := read_table_column(table, declared, name)) is None:
+                return None
+            columns[name] = self._cast_input(name, column)
+        return evaluator.evaluate_columns(columns, len(table))
+
+    def _evaluate_records(
+        self, evaluator: Evaluator, records: Mapping[int, Record], schema: Schema, errors: dict[int, str]
+    ) -> Results:
+        declared = schema.index_fields()
+        numbers = [*records]
+        rows = [*records.values()]
+        columns = {name: self._cast_input(name, read_record_column(rows, declared, name)) for name in evaluator.inputs}
+        results = evaluator.evaluate_rows(columns, len(rows))
+        errors |= {numbers[row]: reason for row, reason in results.errors.items()}
+        return results
+
+    def _refuse_ambiguous_names(self, schema: Schema, present: Collection[str]) -> None:
+        for name in sorted(self._aliases):
+            if name in present or name in schema.index_fields():
+                message = f"an expression reads {name!r}, which is both a field of the source and a computed column"
+                raise Permanent(f"{message}; give the computed column another name", code="options")
+
+    def _extend_schema(self, schema: Schema, present: Collection[str], results: Results) -> Schema:
+        """Declare the computed columns. To keep them last, the undeclared fields get a type that sinks infer."""
+        fields = schema.index_fields()
+        fields |= {name: Field(name, types.NULL, inferred=True) for name in present if name not in fields}
+        fields |= {name: replace(field, name=name) for name, field in zip(self._names, results.fields, strict=True)}
+        return Schema(tuple(fields.values()), schema.key if set(schema.key).isdisjoint(self._names) else ())

@@ -1,0 +1,185 @@
+"""Parses `where` and `compute`, and refuses what does not depend on one row alone. Nothing is evaluated here."""
+
+import functools
+import itertools
+import re
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from collect_node.plugin.options import InvalidOption
+from plugins.transforms.expressions.functions import CLOCK_FUNCTIONS, CLOCK_KEYWORDS, ROW_REMEDY, check_function
+from plugins.transforms.expressions.trees import (
+    CLOCK,
+    INPUT,
+    InvalidExpression,
+    Node,
+    get_literal_kind,
+    iter_nodes,
+    list_arguments,
+    map_children,
+    parse_tree,
+)
+
+MAX_LENGTH = 20_000
+MAX_NODES = 20_000
+MAX_DEPTH = 100
+"""Characters, nodes and levels of one expression. The node parses it on its event loop."""
+_PLAIN_CLASSES = ("BETWEEN", "CASE", "CAST", "COLLATE", "COMPARISON", "CONJUNCTION", "CONSTANT", "LAMBDA", "OPERATOR")
+_NULL_COMPARISONS = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
+_TOO_LARGE = ("is too long or too deeply nested", "split it over several transforms")
+
+
+class Expression(NamedTuple):
+    """A checked expression.
+
+    Attributes:
+        label: Names it in messages: "where", or "compute total".
+        inputs: The fields of the record that it reads. A dot may lead into an object.
+        aliases: The computed columns that it reads. Their expressions are part of `tree`, and their inputs of `inputs`.
+        reads_clock: It uses the start of the run, as `now()` does.
+
+    """
+
+    label: str
+    tree: Node
+    inputs: tuple[str, ...]
+    aliases: tuple[str, ...]
+    reads_clock: bool
+
+
+class Expressions(NamedTuple):
+    """The expressions of one transform. `computed`: by the name of their column."""
+
+    conditions: tuple[Expression, ...]
+    computed: Mapping[str, Expression]
+
+    def list_all(self) -> list[Expression]:
+        return [*self.conditions, *self.computed.values()]
+
+
+@functools.lru_cache(maxsize=256)
+def parse_expressions(where: tuple[str, ...], compute: tuple[tuple[str, str], ...]) -> Expressions:
+    """Parse the conditions, and the pairs of a column and its expression. Raises InvalidOption.
+
+    The name of a computed column stands for its expression, unless that reads the field which it replaces. Then the
+    name means the field everywhere, as in `SET price = price * 2`.
+    """
+    trees = {name: _parse_option("compute", name, text) for name, text in compute}
+    aliases = {name: tree for name, tree in trees.items() if name not in _list_inputs(tree)}
+    return Expressions(
+        conditions=tuple(
+            _resolve_aliases("where", None, _parse_option("where", None, text), aliases) for text in where
+        ),
+        computed={name: _resolve_aliases("compute", name, tree, aliases) for name, tree in trees.items()},
+    )
+
+
+def _parse_option(option: str, key: str | None, text: str) -> Node:
+    try:
+        _check_text(text)
+        return _check_node(parse_tree(text), frozenset(), 0)
+    except InvalidExpression as error:
+        raise InvalidOption(option, f"{text[:200]!r} {error.problem}", remedy=error.remedy, key=key) from None
+    except RecursionError:
+        raise InvalidOption(option, _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=key) from None
+
+
+def _check_text(text: str) -> None:
+    """Refuse what must not reach the parser."""
+    if len(text) > MAX_LENGTH:
+        raise InvalidExpression(*_TOO_LARGE)
+    if not text.strip() or re.search("[\0\ud800-\udfff]", text):
+        raise InvalidExpression("is empty or has an invalid character", "remove it")
+
+
+def _check_node(node: Node, variables: frozenset[str], depth: int) -> Node:
+    """Return the node with `INPUT` and `CLOCK` in place. `variables`: the parameters of the lambdas around it."""
+    if depth > MAX_DEPTH:
+        raise InvalidExpression(*_TOO_LARGE)
+    match node["class"]:
+        case "COLUMN_REF":
+            return _resolve_column(node, variables)
+        case "FUNCTION" if node["function_name"].lower() in CLOCK_FUNCTIONS and not node["arguments"]:
+            return {"class": CLOCK, "sql_type": CLOCK_FUNCTIONS[node["function_name"].lower()]}
+        case "FUNCTION":
+            _check_call(node)
+        case "TYPE":
+            node = _check_type(node)
+        case "LAMBDA" if node.get("syntax_type") == "LAMBDA_KEYWORD":  # otherwise it is the operator -> of JSON
+            parameters = (child for child in iter_nodes(node["lhs"]) if child["class"] == "COLUMN_REF")
+            variables |= {parameter["column_names"][0].lower() for parameter in parameters}
+        case "COMPARISON" if node["type"] in _NULL_COMPARISONS and _has_null_operand(node):
+            raise InvalidExpression("compares with NULL, which is never true", "write IS NULL or IS NOT NULL")
+        case "SUBQUERY":
+            raise InvalidExpression("has a subquery", f"{ROW_REMEDY}. For a list of values, write IN (1, 2)")
+        case "WINDOW":
+            raise InvalidExpression("has a window function", ROW_REMEDY)
+        case other if other not in _PLAIN_CLASSES:
+            raise InvalidExpression("has *, a parameter or a column number", "name each column, and write each value")
+    return map_children(node, lambda child: _check_node(child, variables, depth + 1))
+
+
+def _has_null_operand(comparison: Node) -> bool:
+    return "NULL_LITERAL" in (get_literal_kind(comparison["left"]), get_literal_kind(comparison["right"]))
+
+
+def _resolve_column(node: Node, variables: frozenset[str]) -> Node:
+    name = ".".join(node["column_names"])
+    if node["column_names"][0].lower() in variables:
+        return node
+    is_quoted = node["query_location_length"] == len(name) + 2
+    if name.lower() in CLOCK_KEYWORDS and not is_quoted:
+        return {"class": CLOCK, "sql_type": CLOCK_FUNCTIONS[name.lower()]}
+    return {"class": INPUT, "name": name}
+
+
+def _check_call(call: Node) -> None:
+    name = call["function_name"].lower()
+    if call["schema"] or call["catalog"]:
+        raise InvalidExpression(f"has a dot before {name}()", f"write {name}(...) with all its arguments")
+    if name == "age" and len(list_arguments(call)) == 1:
+        raise InvalidExpression("calls age() with one argument", "write age(current_date, ...)")
+    if name in CLOCK_FUNCTIONS:
+        raise InvalidExpression(f"gives {name}() an argument", "remove it, or use date_trunc('second', now())")
+    check_function(name)
+
+
+def _check_type(node: Node) -> Node:
+    """Keep two type names from losing digits that PostgreSQL keeps."""
+    name = node["type_name"].upper()
+    if name in ("DECIMAL", "NUMERIC", "DEC") and not node["children"]:
+        remedy = "give the digits, such as DECIMAL(18,2)"
+        raise InvalidExpression("casts to DECIMAL, which would round to three digits after the point", remedy)
+    return node | {"type_name": "DOUBLE", "qualified_name": {"path": ["DOUBLE"]}} if name == "FLOAT" else node
+
+
+def _list_inputs(tree: Node) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(node["name"] for node in iter_nodes(tree) if node["class"] == INPUT))
+
+
+def _resolve_aliases(option: str, key: str | None, tree: Node, aliases: Mapping[str, Node]) -> Expression:
+    """Put the expressions of the computed columns that a tree reads in place of their names."""
+    used: dict[str, None] = {}
+    counter = itertools.count()
+
+    def resolve_node(node: Node, path: tuple[str, ...], depth: int) -> Node:
+        if next(counter) > MAX_NODES or depth > MAX_DEPTH:
+            raise InvalidOption(option, _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=key)
+        if node["class"] != INPUT or (name := node["name"]) not in aliases:
+            return map_children(node, lambda child: resolve_node(child, path, depth + 1))
+        if name in path:
+            remedy = "give one of them a new name, or use rename to swap fields"
+            raise InvalidOption(
+                "compute", f"{' and '.join(path)} are computed from each other", remedy=remedy, key=name
+            )
+        used[name] = None
+        return resolve_node(aliases[name], (*path, name), depth + 1)
+
+    resolved = resolve_node(tree, (), 0)
+    return Expression(
+        label=option if key is None else f"{option} {key}",
+        tree=resolved,
+        inputs=_list_inputs(resolved),
+        aliases=tuple(used),
+        reads_clock=any(node["class"] == CLOCK for node in iter_nodes(resolved)),
+    )
