@@ -111,6 +111,7 @@ nav:
           - Logins, JavaScript and downloads: plugins/web-sessions.md
           - Singer, Airbyte and programs: plugins/programs.md
           - The fields transform: plugins/fields.md
+          - The python transform: plugins/python.md
           - The schema transform: plugins/schema.md
           - Benchmark plugins: plugins/bench.md
   - Operating:

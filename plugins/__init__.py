@@ -17,7 +17,7 @@
     web/         sources for web sites and feeds
     mongodb/, rabbitmq/, redis/
                  sources and sinks for these three systems
-    transforms/  the transforms `fields` and `schema`
+    transforms/  the transforms `fields`, `python` and `schema`
     starter/     the template for `collect plugins new`
     upstream     stands for a sink of the main mesh in the task of a site
     bench        a source of synthetic records, and a sink that stores nothing

@@ -7,13 +7,14 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 
 from collect_node.client.errors import CopyFailed, InvalidInput, NotInstalled
+from collect_node.client.functions import serve_functions
 from collect_node.client.task_files import convert_object
 from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult
 
@@ -32,6 +33,8 @@ def copy(
     sink_table: str | None = None,
     incremental: str | None = None,
     key: str | Iterable[str] = (),
+    transform: Callable[[Any], Any] | str | Sequence[Callable[[Any], Any] | str] = (),
+    limit: int | None = None,
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
     source_format: Literal["csv", "jsonl", "json", "parquet", "lines", "sqlite", "duckdb"] | None = None,
     set: Mapping[str, Any] | None = None,  # noqa: A002 -- as above
@@ -65,6 +68,10 @@ def copy(
         sink_table: The name of the table or subfolder in the sink.
         incremental: A column that grows. The next call copies only newer rows.
         key: The columns by which a database sink updates its rows.
+        transform: A function that gets each row as a dict, and returns a dict, several, or None to drop the row. If its
+            parameter is annotated with `pyarrow.Table`, it gets and returns batches. It runs in a thread of this
+            process. A list of functions is applied in order.
+        limit: Copy at most this many rows of each table, as a sample.
         format: The format of the files in a sink that is a folder.
         source_format: The format of the source, if its name does not tell.
         set: Any other keys of a task file, such as `{"source.delimiter": ";"}`.
@@ -90,6 +97,7 @@ def copy(
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "where": where, "compute": [f'"{name}" = {sql}' for name, sql in (compute or {}).items()],
+        "limit": None if limit is None else str(limit),
     }  # fmt: skip
     words = ["copy", *(_format_address(address) for address in (source, sink) if address is not None), "--output=json"]
     for name, value in options.items():
@@ -103,7 +111,9 @@ def copy(
         *["--follow"] * follow,
         *["--keep-slot"] * keep_slot,
     ]
-    result = _run_child(_find_command(executable), words, timeout=timeout, progress=progress)
+    with serve_functions(transform) as functions:
+        words += [f"--transform={function}" for function in functions]
+        result = _run_child(_find_command(executable), words, timeout=timeout, progress=progress)
     for warning in [*result.warnings, *(f"{n:,} changed: {why}" for why, n in result.changed_values.items())]:
         logging.getLogger("collect_node").warning("%s", warning)
     if check and result.state != "succeeded":

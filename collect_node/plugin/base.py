@@ -80,7 +80,7 @@ class Plugin(ABC, Generic[OptionsT]):
         inline: The plugin may run on the node's event loop instead of in a worker process. Nothing can interrupt it
             there, so it must not evaluate expressions, patterns or templates, or parse data from outside.
         typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
-            it gets lists of records with JSON values.
+            it gets lists of records: a sink with JSON values, and a transform with exact values such as `Decimal`.
         operational_options: The options of a plugin that do not affect its output, such as timeouts and
             credentials. If the user changes only these, the task keeps its cursor and its records. "s3.region"
             names a key of a table. "url.user" and "url.parameters" name those parts of the URL of a database.
@@ -521,10 +521,14 @@ class Transform(Plugin[OptionsT]):
     Attributes:
         new_fields: Stream -> the fields that go to the sinks for the first time. The run shows them, and later runs
             find them in `PluginContext.known_fields`. To add one, assign a new dict; never change the old one.
+        tracks_origins: If the given batch has `origins`, `apply` returns new ones: for each record of the result, the
+            index of the given record that it was made of. The node needs them to follow updates and deletes. Without
+            this attribute, it calls `apply` once for each changed row.
 
     """
 
     new_fields: dict[str, list[str]] = {}
+    tracks_origins: ClassVar[bool] = False
 
     @abstractmethod
     def apply(self, batch: Batch) -> Batch:
@@ -533,6 +537,15 @@ class Transform(Plugin[OptionsT]):
         To refuse records, return them in `rejected`, or raise `RecordError` for one. The given batch has no `rejected`
         and no `dropped`, because what the source left out is already counted.
         """
+
+    def apply_to_keys(self, batch: Batch) -> Batch | None:
+        """Transform records that have only some fields, to find the keys of rows that must be deleted.
+
+        Return the fields that follow from the given ones alone, with `origins`, and apply no filter. The default, None,
+        means that this is unknown. The node then calls `apply` with None in the other fields and ignores its errors. If
+        that gives no record, it takes the key to be unchanged. It checks the outcome against each row that it stores.
+        """
+        return None
 
     @staticmethod
     def source_field(options: OptionsT, field: str, /) -> str:

@@ -189,6 +189,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         http: Returns the shared aiohttp.ClientSession, which enforces the `[network]` rules.
         network: These rules, for other connections.
         programs: The programs that the plugin may start, by name.
+        functions: The Python functions that the plugin may run, each with the folder in which its path begins.
+        hides_values: For transforms: this one or a later one masks or drops a field, so errors must show no value.
+        task_key: For transforms: the key by which a sink upserts, if the task names it.
+        needs_source_key: For transforms: a sink upserts by the primary key of the source, as `trace_key` has traced it.
         known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.
         run: For transforms: the id of the run. A retry has the id of the run that it continues.
         load_time: For transforms: when that run began, in UTC. It rises from run to run, even if a clock is set back.
@@ -232,6 +236,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     alert: RaiseAlert = _ignore_alert
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
+    functions: Mapping[str, str] = {}
+    hides_values: bool = False
+    task_key: Sequence[str] = ()
+    needs_source_key: bool = False
     known_fields: Mapping[str, Sequence[str]] = {}
     run: str = ""
     load_time: datetime | None = None

@@ -131,6 +131,7 @@ class Batch(msgspec.Struct):
         schema: The types and the key, as far as the source knows them. A batch with a schema, no records and
             `end == start` announces an empty stream, so that sinks create or empty its table.
         change: Set by a source that `captures_changes`.
+        origins: Only between the node and a transform that `tracks_origins`; see there.
 
     """
 
@@ -144,6 +145,7 @@ class Batch(msgspec.Struct):
     max_cursor: Any = None
     schema: Schema = Schema()
     change: ChangeStep | None = None
+    origins: Sequence[int] | None = None
 
 
 def list_batch_fields(batch: Batch) -> list[str]:
@@ -163,6 +165,7 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
         outputs: Fields of the result that the options name. They are never held back.
         hides: It masks or drops fields, so the task holds back new tables and columns.
         accepts_new_fields: It turns that off for its streams.
+        run_fields: Fields of the result whose values differ from run to run. They never identify a row.
 
     """
 
@@ -172,6 +175,7 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Sequence[str] = ()
     hides: bool = False
     accepts_new_fields: bool = False
+    run_fields: Sequence[str] = ()
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):

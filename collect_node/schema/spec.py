@@ -334,6 +334,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     ] = "continue"
     incremental: IncrementalSpec | None = None
     range: RangeSpec | None = None
+    limit: Annotated[
+        Count | None, about("Only for `collect copy`: copy at most this many rows of each table, as a sample.", 100)
+    ] = None
     transform: Annotated[
         list[PluginTable],
         about(

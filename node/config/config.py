@@ -363,7 +363,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The programs that tasks may run. A program has all rights of the node's user."""
+    """The programs and functions that tasks may run. Each has all rights of the node's user."""
 
     packages: Annotated[
         tuple[str, ...],
@@ -385,6 +385,15 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
             {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
         ),
         v.parse_programs,
+    ] = {}
+    functions: Annotated[
+        dict[str, str],
+        about(
+            "The Python functions that the transform `python` may run, spelled as in the tasks. A path begins in the "
+            "folder of this file.",
+            ["transforms.py:clean", "acme.orders:add_tax"],
+        ),
+        v.parse_functions,
     ] = {}
 
 
@@ -418,7 +427,7 @@ class UpstreamConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ()
     programs: Annotated[
         tuple[str, ...],
-        about("Programs and installed connectors that they may run. The main mesh chooses their configuration."),
+        about("Programs, connectors and Python functions that they may run. The main mesh chooses the configuration."),
         v.parse_texts,
     ] = ()
     networks: Annotated[

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from node.spec.units import DURATION_FORM, parse_duration, parse_size
+from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 
 MESH_PORT = 8701
 MESH_PORTS = 3
@@ -253,6 +254,14 @@ def parse_programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
         name: tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
         for name, words in raw.items()
     }
+
+
+def parse_functions(raw: Any, base: Path) -> dict[str, str]:
+    """Parse a list of functions. Returns each with the folder in which its path begins."""
+    references = parse_texts(raw, base)
+    if not all(map(REFERENCE.fullmatch, references)):
+        raise ValueError(f"a list of functions, each as {REFERENCE_FORMS}")
+    return dict.fromkeys(references, str(base))
 
 
 def parse_package_patterns(raw: Any, base: Path) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.connections import extract_options, list_requests, make_connection_key
 from node.spec.effective import get_program_name
+from node.spec.functions import DIGEST_MARK
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection
@@ -61,7 +62,12 @@ def check_assignment(
         _raise_problems(_check_grants(source, policy, context))
     table |= {"name": derive_local_name(assignment), "sink": [sink], "placement": msgspec.to_builtins(placement)}
     allowed = {key: info for key, info in context.connections.items() if key in policy.secrets}
-    context = msgspec.structs.replace(context, connections=allowed, nodes=frozenset(placement.nodes))
+    offers = frozenset(
+        offer
+        for offer in context.programs
+        if DIGEST_MARK not in offer or may_run_program(policy, offer.rpartition(DIGEST_MARK)[0])
+    )
+    context = msgspec.structs.replace(context, connections=allowed, nodes=frozenset(placement.nodes), programs=offers)
     checked = SpecChecker(registry, context, tenants={UPSTREAM: policy}, assigned=True).check_task_object(table)
     _raise_problems(_check_source(checked.spec, policy, registry, context))
     return checked

@@ -198,6 +198,7 @@ class SpecChecker:
             source_class.uses_paths
             or b'"secret"' in checked.data
             or b'"program"' in checked.data
+            or b'"function"' in checked.data
             or checked.spec.steps
             or b'"connection"' in checked.data
             or has_placed_sides(checked.spec)

@@ -101,6 +101,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
+        and b'"function"' not in text
         and not (spec.transform and any(option in text for option in _SOLO_OPTIONS))
         and b'"connection"' not in text
         and b"{stream}" not in text

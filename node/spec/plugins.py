@@ -25,6 +25,7 @@ from node.spec.connections import (
     make_connection_key,
 )
 from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
+from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.placeholders import check_placeholders
 from node.spec.problems import MASK, SpecProblems, describe_type, find_closest_word, redact_value
@@ -120,6 +121,8 @@ class PluginChecker:
         if not self.at_sites:
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
+        if role == "transform" and get_function_name(table):
+            pin_function(table, self.context, pointer, problems, at_sites=self.at_sites)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed or self.at_sites)
         return plugin
 
@@ -276,7 +279,11 @@ class PluginChecker:
                 if self.context.has_mesh
                 else "this program is not allowed on this host",
                 value=plain,
-                allowed=sorted(other for other in self.context.programs if not other.endswith(COMPONENTS_SUFFIX)),
+                allowed=sorted(
+                    other
+                    for other in self.context.programs
+                    if not (other.endswith(COMPONENTS_SUFFIX) or DIGEST_MARK in other)
+                ),
                 remedy="install it with `collect connectors install NAME`, or add it to [exec.programs] in node.toml; "
                 "`collect connectors list` shows what is missing",
             )

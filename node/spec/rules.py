@@ -27,6 +27,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
+    if spec.limit is not None and not context().as_caller:
+        problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')
     if is_companion_name(spec.name):

@@ -119,6 +119,7 @@ class LakeSource(Source[OptionsT]):
         version = snapshot.version
         self.schema = snapshot.schema
         count = max(1, min(files, MAX_SHARDS, sum(file.size for file in snapshot.files) // SHARD_BYTES))
+        count = 1 if request.hints.get("shards") == 1 else count
         ends = [[version, files * number // count, 0] for number in range(count + 1)]
         return [ShardPlan(key=f"{number:04d}", start=ends[number], end=ends[number + 1]) for number in range(count)]
 

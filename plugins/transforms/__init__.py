@@ -8,5 +8,10 @@
     json_forms  the JSON form of typed values, which these steps work on
     columns     the same steps on Arrow columns
 
-Everything is pure: the same records give the same result, on each node and after a crash.
+    python         calls a function of the user
+    function_code  finds, fingerprints and loads that function
+    exact_values   the rows for that function and for transform plugins, and the types of their results
+    arrow_batches  the same for a function that takes Arrow batches
+
+Apart from the user's code, everything is pure: the same records give the same result, on each node and after a crash.
 """

@@ -94,7 +94,9 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
             make_connection_key("default", name): ConnectionInfo(name=name, url=url, plugin=build_source(url)["plugin"])
             for name, url in CONNECTIONS.items()
         },
-        programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"}),
+        programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"})
+        | {"transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
+        as_caller="limit" in table,
     )
     try:
         SpecChecker(load_project_plugins(ROOT, PLUGIN), facts).check_file(table)

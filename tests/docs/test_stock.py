@@ -26,6 +26,7 @@ BLOCKS = {
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
     ("programs.md", "python"): 1,  # test_tasks.py
+    ("python.md", "python"): 1,  # test_tasks.py
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them

@@ -73,6 +73,9 @@ async def test_the_example_tasks_for_files_and_the_web_collect_records(tmp_path:
     mesh.nodes[0].tree = tmp_path / "packages"
     with mesh.config.open("a") as config:
         config.write('[exec.programs]\norders = ["python3", "./root/orders.py"]\n')
+    page = DOCS / "plugins" / "python.md"
+    mesh.config.write_text(mesh.config.read_text() + read_node_configs(page)[0])
+    mesh.config.with_name("transforms.py").write_text(read_blocks(page, "python")[0])
     await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS - WITH_CLICKHOUSE, {})
 
 

@@ -9,6 +9,8 @@ files         local files: standard input and output, and the single file that a
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
 steps         the `[[steps]]` of a task file: their programs, and their failure
+functions     the Python functions of a copy
+samples       `--limit`
 messages      the errors of a copy, in the terms of the command
 report        progress bars and the summary
 """

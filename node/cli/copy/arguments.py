@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.files import detect_lake_format, detect_member_format
+from node.cli.copy.functions import add_functions
+from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
@@ -52,6 +54,8 @@ class CopyArguments:
     settings: tuple[str, ...] = ()
     follow: bool = False
     keep_slot: bool = False
+    functions: tuple[str, ...] = ()
+    limit: int | None = None
 
     def __post_init__(self) -> None:
         """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""
@@ -91,6 +95,8 @@ class DraftTask:
     file: str = ""
     named: list[Connection] = field(default_factory=list)
     """The connections that the tables of `build_task` name."""
+    served: dict[str, str] = field(default_factory=dict)
+    """The functions that the calling process serves, each with the folder of its socket."""
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
@@ -148,7 +154,8 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         )
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
-    draft = DraftTask(table=task, connections=connections, named=named)
+    draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
+    apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft

@@ -33,6 +33,10 @@ def copy_data(
     sink_table: Annotated[Text, Parameter(help="The name of the table or subfolder in the sink.")] = "",
     incremental: Annotated[Text, Parameter(help="A column that grows. The next call copies only newer rows.")] = "",
     key: Annotated[RepeatedOption, Parameter(help="The columns by which a database sink updates its rows.")] = (),
+    transform: Annotated[
+        RepeatedOption, Parameter(help="A Python function that changes each row, as file.py:name or module:name.")
+    ] = (),
+    limit: Annotated[int | None, Parameter(help="Copy at most this many rows of each table, as a sample.")] = None,
     sink_format: Annotated[Text, Parameter(name="--format", help="For a folder or -: parquet, csv or jsonl.")] = "",
     source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite or duckdb.")] = "",
     settings: Annotated[
@@ -81,6 +85,7 @@ def copy_data(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
         follow=follow, keep_slot=keep_slot, where=where, compute=compute,
+        functions=transform, limit=limit,
     )  # fmt: skip
     if save is not None:
         session.save_task(arguments, save, yes=yes)

@@ -28,12 +28,13 @@ from node.cli.copy.arguments import FILE_PLUGINS
 from node.cli.copy.job import CopyJob, CopyOptions, configure_node, locate_endpoint, remove_state
 from node.cli.copy.losses import CopyIntent, Risk, explain_reload_obstacle, has_mixed_generations, list_losses
 from node.cli.copy.messages import CopyFailed
-from node.cli.copy.private_node import PrivateNode, wait_for_change
+from node.cli.copy.private_node import MESH_ID, PrivateNode, wait_for_change
 from node.cli.copy.report import ProgressBars, add_run, describe_sink
 from node.cli.copy.steps import STEP_FAILED, have_steps_failed
 from node.cli.failures import UsageError
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.bound_names import collect_bound_names
+from node.core.scheduling.past import hash_request
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots
@@ -278,14 +279,22 @@ class Copier:
                 )
 
     def _confirm_single_files(self) -> None:
-        origin = self._get_file_origin()
-        if foreign := [target for _, target in self._job.list_single_files() if files.is_foreign_file(target, origin)]:
-            names = tuple(map(files.to_node_path, foreign))
-            self._options.confirm([Loss(effect=Risk.REPLACES_FOREIGN.value, tables=names)])
+        job = self._job
+        risks: dict[Risk, list[str]] = {}
+        for _, target in job.list_single_files():
+            if not files.is_foreign_file(target, self._qualify_origin(job.origin)):
+                continue
+            if files.is_foreign_file(target, self._qualify_origin(job.other_origin)):
+                risks.setdefault(Risk.REPLACES_FOREIGN, []).append(files.to_node_path(target))
+            elif job.task.spec.limit:
+                risks.setdefault(Risk.REPLACES_WHOLE, []).append(files.to_node_path(target))
+        if risks:
+            self._options.confirm([Loss(effect=risk.value, tables=tuple(names)) for risk, names in risks.items()])
 
-    def _get_file_origin(self) -> str:
+    def _qualify_origin(self, origin: str) -> str:
+        """Return the origin for the receipt of a single file."""
         source = self._job.task.spec.source
-        return f"{self._job.origin} {source.get('schema')} {source.get('table') or source.get('collection')}"
+        return f"{origin} {source.get('schema')} {source.get('table') or source.get('collection')}"
 
     def _find_lost_streams(self, task: Task) -> list[str]:
         """Find the streams whose destination was deleted or emptied, although their cursor has moved."""
@@ -355,6 +364,8 @@ class Copier:
         follows = self._registry.get_source(self._job.task.spec.source["plugin"]).captures_changes
         intent = CopyIntent(
             request=self._node.request,
+            other_request=hash_request(MESH_ID, self._job.other_origin),
+            is_sample=self._job.task.spec.limit is not None,
             replaces=replaces,
             means_to_replace=means_to_replace,
             lacks_cursor=replaces and is_forgotten and not self._options.full_refresh,
@@ -455,7 +466,7 @@ class Copier:
             for work, target in self._job.list_single_files():
                 place = files.to_node_path(target)
                 if work.exists():
-                    files.move_work_file(work, target, self._get_file_origin(), is_empty=is_empty)
+                    files.move_work_file(work, target, self._qualify_origin(self._job.origin), is_empty=is_empty)
         except BrokenPipeError:
             raise
         except OSError as error:

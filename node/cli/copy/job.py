@@ -16,7 +16,9 @@ from collect_node.plugin.tree import matches_pattern
 from collect_node.schema.losses import Loss
 from node.cli.copy import files
 from node.cli.copy.arguments import FILE_PLUGINS, DraftTask, Table, find_default_schema
+from node.cli.copy.functions import allow_functions, list_digests
 from node.cli.copy.messages import CopyFailed, format_problems
+from node.cli.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.cli.copy.steps import allow_step_programs
 from node.cli.failures import UsageError
 from node.cli.local_connections import export_connections
@@ -68,6 +70,11 @@ class CopyJob:
     is_piped: bool
 
     @property
+    def other_origin(self) -> str:
+        """For a sample, the origin of the whole copy. For a whole copy, that of its samples."""
+        return self.origin.removesuffix(SAMPLE_SUFFIX) if self.task.spec.limit else self.origin + SAMPLE_SUFFIX
+
+    @property
     def adds_records(self) -> bool:
         """Whether a run adds to the result of the one before, so that the state must be kept between calls."""
         spec = self.task.spec
@@ -100,6 +107,8 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
         if not load["expect"]:
             del load["expect"]
+    if digests := list_digests(config.exec, table):
+        load["digests"] = digests
     folder = files.locate_state_folder() / "copies" / files.hash_value(load)
     if any(sink.get("path") == addresses.STANDARD_STREAM for sink in sinks) and not _continues_output(table):
         folder = scratch / folder.name  # what was printed cannot be continued
@@ -114,7 +123,7 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
             task=task,
             config=config,
             folder=folder.with_name(f"{folder.name}-{task.name}") if "sinks" in table else folder,
-            origin=_hash_origin(task, piped=bool(piped)),
+            origin=_hash_origin(task, piped=bool(piped)) + SAMPLE_SUFFIX * (task.spec.limit is not None),
             spool=spool if printed else None,
             is_piped=bool(piped),
         )
@@ -122,6 +131,7 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
     ]
     for job in jobs:
         _check_own_output(job)
+        check_sample(job.task.spec, registry)
     return jobs
 
 
@@ -137,6 +147,7 @@ def _build_config(draft: DraftTask) -> Config:
     """Configure a node with all rights of the caller. A task file also gets the roots and programs of `node.toml`."""
     config = load_node_config(None) if draft.file else load_config(None, {}, {}, cwd=Path("/proc"))
     config = replace(config, exec=allow_step_programs(config.exec, draft.table))
+    config = replace(config, exec=allow_functions(config.exec, draft.table, draft.served))
     get = os.environ.get
     network = NetworkConfig(
         allow=("0.0.0.0/0", "::/0"),

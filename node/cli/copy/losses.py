@@ -22,10 +22,11 @@ class Risk(enum.StrEnum):
 
     REPLACES_FOREIGN = "the copy would replace data that is not an earlier copy of this source"
     UPDATES_FOREIGN = "the copy would update the rows with the same key in data that is no earlier copy of this source"
+    REPLACES_WHOLE = "the sample of --limit would replace a complete copy of this source"
     EDITED = "the copy would replace rows that somebody else has added or changed since the last copy"
     CURSOR_LOST = (
         "the copy would start over and drop the rows that the source no longer has, because the cursor of the earlier "
-        "copy was lost, or belongs to a command with other options"
+        "copy was lost, or belongs to a command with other options or another version of its function"
     )
     DROPS_KEPT = (
         "the copy would drop the rows that earlier copies have kept although the source no longer has them, and any "
@@ -39,6 +40,8 @@ class CopyIntent:
 
     Attributes:
         request: The `TaskIdentity.request` that a copy of this source leaves.
+        other_request: That of `CopyJob.other_origin`.
+        is_sample: It has `--limit`.
         replaces: It starts over, and its result takes the place of all rows.
         means_to_replace: The user has asked for that. Otherwise the state of the sinks leaves no other way.
         lacks_cursor: It is incremental, and cannot continue from its state.
@@ -49,6 +52,8 @@ class CopyIntent:
 
     request: str
     replaces: bool
+    other_request: str = ""
+    is_sample: bool = False
     means_to_replace: bool = True
     lacks_cursor: bool = False
     follows: bool = False
@@ -71,12 +76,13 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
     if not sink.content.has_records:
         return None
     identity = sink.identity
-    is_own = identity is not None and identity.request == intent.request
+    is_other = identity is not None and identity.request == intent.other_request
+    is_own = identity is not None and (identity.request == intent.request or (is_other and not intent.is_sample))
     if identity is None or not is_own:
         if files.find_target(sink.table.get("path")):  # a single file has a receipt, which the copier checks
             return None
         if intent.replaces and sink.can_replace:
-            return Risk.REPLACES_FOREIGN
+            return Risk.REPLACES_WHOLE if is_other else Risk.REPLACES_FOREIGN
         is_added = sink.can_replace and sink.table.get("mode") == "append"  # Redis overwrites a hash in any mode
         return None if is_added else Risk.UPDATES_FOREIGN
     if intent.lacks_cursor and identity.run:
@@ -93,6 +99,8 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
 def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyIntent) -> str | None:
     if intent.keeps_history:
         return "a history of changes in this folder is kept, and added to"
+    if risk is Risk.REPLACES_WHOLE:
+        return "to keep it, write the sample to another table or file"
     if risk is Risk.UPDATES_FOREIGN or intent.follows:
         return None
     if not any(sink.keeps_rows for sink in sinks):

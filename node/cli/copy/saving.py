@@ -14,6 +14,7 @@ from node.cli.local_connections import read_local_connections
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec import addresses
 from node.spec.connections import unbind_table
+from node.spec.functions import get_function_name
 from plugins.files.stores.address import locate_server
 from plugins.files.stores.schemes import get_store_option
 from plugins.net import NetworkRules
@@ -66,6 +67,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path) -> lis
             )
         for secret in sorted(find_secret_names([table])):
             steps.append(f"Store the credential: collect secrets set {secret} --host {shlex.quote(host or 'HOST')}")
+    for function in filter(None, map(get_function_name, draft.table.get("transform", ()))):
+        steps.append(f'Allow the function in node.toml, and restart the node: [exec] functions = ["{function}"]')
     steps += _list_submit_steps(draft, file)
     return [*(f"  - {step}" for step in dict.fromkeys(steps)), *shortcuts[:1]]
 

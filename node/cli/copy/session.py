@@ -20,6 +20,7 @@ import uvloop
 from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
+from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopyFailure, CopyResult
 from collect_node.schema.losses import Loss
@@ -33,6 +34,7 @@ from node.cli.copy.arguments import (
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
+from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import list_mesh_steps, relate_paths
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.passwords import describe_password_sources, prompt_password
@@ -178,12 +180,13 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
-    if arguments != CopyArguments(source=name, sink="", settings=arguments.settings):
+    if arguments != CopyArguments(source=name, sink="", settings=arguments.settings, limit=arguments.limit):
         raise UsageError(f"{name} says what to copy; to change one of its keys, use --set KEY=VALUE")
     jobs = []
     for label, table in read_specs(name):
         for setting in arguments.settings:
             apply_setting(table, setting)
+        apply_limit(table, arguments.limit)
         jobs += prepare_jobs(DraftTask(table=table, file=label), registry, scratch)
     failures = []
     for job in jobs:  # as in a mesh, a sink that fails does not hold up the others
@@ -230,6 +233,10 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
     if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
         raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")
+    if arguments.limit is not None:
+        raise UsageError("--limit takes a sample, which a mesh does not do; leave out --limit or --save")
+    if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
+        raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
     registry = Registry.from_entry_points()
     draft = build_task(arguments, _resolve_addresses(arguments), registry)
     prepare_jobs(draft, registry, Path())

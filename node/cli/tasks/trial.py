@@ -154,6 +154,7 @@ async def open_job(
         http=web.get_session,
         network=rules,
         programs=list_programs(config),
+        functions=config.exec.functions,
     )
     try:
         plugins = JobPlugins(job, host)

@@ -8,6 +8,7 @@ import msgspec
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
+from node.spec.functions import DIGEST_MARK
 
 PROGRAM_PREFIX = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""
@@ -47,7 +48,7 @@ def explain_ineligible_node(
         remedy = f"`collect cluster drain {facts.name} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")
     if missing := needs.plugins.difference(facts.plugins):
-        reasons += [f"has no {name.replace(':', ' ')}" for name in sorted(missing)]
+        reasons += [_explain_missing_plugin(name, facts) for name in sorted(missing)]
     if needs.secrets:
         reasons += [
             f"has no connection {name.partition('@')[0]}" if "@" in name else f"has no secret {name}"
@@ -61,6 +62,16 @@ def explain_ineligible_node(
     if needs.placement is not None and needs.placement != _ANYWHERE:
         reasons += explain_placement_mismatch(node, facts, needs.placement)
     return reasons
+
+
+def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
+    offer, is_function, _ = name.rpartition(DIGEST_MARK)
+    if not is_function:
+        return f"has no {name.replace(':', ' ')}"
+    function = offer.removeprefix(PROGRAM_PREFIX)
+    if any(other.startswith(offer + DIGEST_MARK) for other in facts.plugins):
+        return f"has other code for {function} (restore the file, or adopt it with `collect task apply FILE`)"
+    return f"does not allow the function {function}, or cannot read its file"
 
 
 def explain_missing_roots(node: NodeId, facts: NodeFacts, needs: TaskRequirements) -> list[str]:

@@ -61,8 +61,16 @@ from node.problems import Refused
 from node.remote.buffer_sink import BufferSink
 from node.spec import connections
 from node.spec.effective import deletes_rows, get_program_name, has_keys_in_all_sinks
+from node.spec.functions import get_function_name
 from node.spec.own_tables import OWN_TABLES, OWN_TABLES_REMEDY, list_namesakes, writes_into_source
-from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, list_all_transforms, narrow_spec
+from node.spec.streams import (
+    bind_transform,
+    fill_stream_name,
+    has_placeholder,
+    list_all_transforms,
+    merge_stream_rules,
+    narrow_spec,
+)
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
 from plugins.option_decoding import (
@@ -148,6 +156,7 @@ class PluginHost:
     network: Network | None = None
     ask: Ask | None = None
     programs: Mapping[str, Program] = field(default_factory=dict)
+    functions: Mapping[str, str] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
     shared: dict[Hashable, Any] | None = None
@@ -161,7 +170,7 @@ class PluginHost:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
         roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)
-        return replace(self, programs={}, roots=roots, network=network, http=web.get_session)
+        return replace(self, programs={}, functions={}, roots=roots, network=network, http=web.get_session)
 
     def restrict_to(self, connection: connections.Connection) -> "PluginHost":
         """Return a host with the network rules and the HTTP sessions of a connection."""
@@ -362,17 +371,40 @@ class JobPlugins:
         plugin_class = self._host.registry.get_sink(str(table["plugin"]))
         return plugin_class, self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
 
-    async def create_transform(self, index: int) -> Transform:
+    async def create_transform(self, index: int, stream: str = "") -> Transform:
+        """`stream`: the table of a change stream that the transform is for."""
         table = self.spec.transform[index]
         plugin_class = self._host.registry.get_transform(str(table["plugin"]))
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
         job = self.job
         began = datetime.fromtimestamp(self.job.load_ms / 1000 or self._host.clock(), UTC)
-        await transform.initialize(
-            msgspec.structs.replace(context, known_fields=job.known, run=job.sink_run, load_time=began)
+        later = [bind_transform(self.registry, step) for step in self.spec.transform[index:]]
+        task_key, needs_source_key = self._find_upsert_key(stream or self.stream_name)
+        context = msgspec.structs.replace(
+            context,
+            known_fields=job.known,
+            run=job.sink_run,
+            load_time=began,
+            hides_values=any(plugin.describe_names(options).hides for plugin, options in later),
+            task_key=task_key,
+            needs_source_key=needs_source_key,
         )
+        await transform.initialize(context)
         return transform
+
+    def _find_upsert_key(self, stream: str) -> tuple[Sequence[str], bool]:
+        """Return the key that the task names for an upsert, and whether a sink upserts by that of the source."""
+        whole = self.binder.spec
+        task_key: Sequence[str] = ()
+        needs_source_key = False
+        for table, unplanned in zip(self.spec.sink, whole.sink, strict=False):
+            named = merge_stream_rules(whole, stream).key or unplanned.get("key")
+            if table.get("mode") == "upsert" and named and (self.captures_changes or table.get("key") == named):
+                task_key = named
+            elif table.get("mode") == "upsert":
+                needs_source_key = True
+        return task_key, needs_source_key
 
     async def initialize_plugin(self, plugin: Plugin, table: Mapping[str, Any]) -> None:
         """Initialize a plugin that is not in the registry."""
@@ -447,15 +479,16 @@ class JobPlugins:
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.stream_name,
-            needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample,
+            needs_schema=not sinks or any(sink.typed for sink in sinks) or self.binder.needs_sample or self._runs_code,
             generation=job.generation,
-            needs_order=any(table.get("mode") == "upsert" for table in self.spec.sink),
+            needs_order=bool(self.spec.limit) or any(table.get("mode") == "upsert" for table in self.spec.sink),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
-        typed = self.accepts_columns
-        records, size = self._choose_batch_size(source, columnar=typed and source.columnar)
+        # The JSON forms of a source with columns can be converted by its schema. Those of documents cannot.
+        typed = self.has_typed_sinks or (self._runs_code and not source.columnar)
+        records, size = self._choose_batch_size(source, columnar=typed and source.columnar and not self._runs_code)
         request = self.build_request()
         if request.schema.fields and self.spec.transform:
             steps = [bind_transform(self._host.registry, table) for table in self.spec.transform]
@@ -479,12 +512,15 @@ class JobPlugins:
         return msgspec.structs.replace(changes, admit_table=self.binder.admit_table)
 
     @property
-    def accepts_columns(self) -> bool:
-        """Whether all transforms and sinks take columns and typed values."""
-        registry = self._host.registry
-        return all(registry.get_sink_traits(table).typed for table in self.spec.sink) and all(
-            registry.get_transform(str(table["plugin"])).typed for table in list_all_transforms(self.spec)
-        )
+    def has_typed_sinks(self) -> bool:
+        """Whether all sinks take columns and typed values."""
+        return all(self.registry.get_sink_traits(table).typed for table in self.spec.sink)
+
+    @property
+    def _runs_code(self) -> bool:
+        """Whether a transform is not `typed`, and so needs exact values."""
+        tables = list_all_transforms(self.spec)
+        return not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         field = f"{self.stream_name}.{field}" if self.stream_name else field
@@ -711,6 +747,11 @@ class JobPlugins:
                 remedy = explain_grant(UPSTREAM, "programs", program)
                 raise Retryable(f"the site does not allow the program {program!r}; {remedy}", code="permission")
             return replace(host, programs=self.process_host.programs), False
+        if (function := get_function_name(dict(table))) is not None:
+            if not may_run_program(policy, function):
+                remedy = explain_grant(UPSTREAM, "programs", function)
+                raise Retryable(f"the site does not allow the function {function!r}; {remedy}", code="permission")
+            return replace(host, functions=self.process_host.functions), False
         if connection is None:
             return host, True
         if not may_use_connection(policy, name := connection.info.name):
@@ -752,6 +793,7 @@ class JobPlugins:
             resources=None if host.ask is None else TenantResources(host.ask, self.job.tenant),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant, table.get("connection", "")),
             programs=host.programs,
+            functions=host.functions,
             shared=host.shared,
             site=self.job.site,
             count_changed_values=self.count_changed_values,

@@ -16,10 +16,13 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from collect_node.plugin.context import Program
+from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from node.spec.effective import COMPONENTS_SUFFIX
+from node.spec.functions import format_offer
 from node.spec.problems import InvalidSpec
 from plugins.bridges.process import build_search_path
+from plugins.transforms.function_code import find_digest
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -90,6 +93,7 @@ class ProgramRules(msgspec.Struct, frozen=True):
     commands: dict[str, tuple[str, ...]] = {}
     packages: tuple[str, ...] = ()
     allow_components: bool = False
+    functions: dict[str, str] = {}
 
 
 NO_PROGRAMS = ProgramRules()
@@ -155,10 +159,14 @@ class Programs(Mapping[str, Program]):
         return ConnectorStatus(name=name, node=node, state=state, packages=versions)
 
     def list_offers(self) -> frozenset[str]:
-        """List the programs as `get_program_name` names them for the tasks that can run here."""
+        """List the programs as `get_program_name` names them, and the functions with the digests of their code."""
         names = self.find_executables()
         with_components = (name for name in names if (program := self.get(name)) and program.allows_components)
-        return frozenset([*names, *(name + COMPONENTS_SUFFIX for name in with_components)])
+        offers = [*names, *(name + COMPONENTS_SUFFIX for name in with_components)]
+        for function, folder in self.rules.functions.items():
+            with contextlib.suppress(InvalidFunction):
+                offers.append(format_offer(function, find_digest(function, folder)))
+        return frozenset(offers)
 
 
 @functools.lru_cache(maxsize=256)
@@ -186,4 +194,5 @@ def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list
 def list_programs(config: "Config") -> Programs:
     folder = config.node.data_dir / "connectors"
     section = config.exec
-    return Programs(ProgramRules(str(folder), section.programs, section.packages, section.allow_components))
+    rules = ProgramRules(str(folder), section.programs, section.packages, section.allow_components, section.functions)
+    return Programs(rules)

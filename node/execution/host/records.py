@@ -1,4 +1,4 @@
-"""Gives lists of JSON values to the plugins that are not `typed`, and reads single values of batches in any form."""
+"""Gives lists of JSON values to the sinks that are not `typed`, and reads single values of batches in any form."""
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -14,7 +14,6 @@ from collect_node.plugin.values import to_json_value
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
 _PLAIN_CLASSES = {str, int, bool, type(None)}
-_MISSING = object()
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 
 
@@ -61,23 +60,6 @@ def _count_not_finite(values: Sequence[Any], declared: Type) -> int:
     return count
 
 
-def drop_stale_fields(given: Batch, result: Batch) -> Batch:
-    """Correct the schema after a transform that knows nothing of types, and so has passed it on unchanged.
-
-    Fields that are gone or whose values have changed leave the schema, so that sinks infer their types.
-    """
-    if not given.schema.fields or result.schema != given.schema:
-        return result
-    kept = []
-    for field in given.schema.fields:
-        before = [record.get(field.name) for record in given.records]
-        after = [record.get(field.name, _MISSING) for record in result.records]
-        if after and (after == before or set(map(id, after)) <= set(map(id, before))):
-            kept.append(field)
-    has_key = {*given.schema.key} <= {field.name for field in kept}
-    return replace(result, schema=Schema(tuple(kept), given.schema.key if has_key else ()))
-
-
 def protect_verbatim_fields(inferred: Schema, steps: Sequence[tuple[type[Transform], Any]]) -> Schema:
     """Keep a source from making floats of numbers whose spelling a transform needs. `steps`: with their options."""
     names: set[str] = set()
@@ -100,6 +82,11 @@ async def close_stream(stream: AsyncIterator[Batch]) -> None:
 def list_first_records(records: Sequence[Record], limit: int) -> Sequence[Record]:
     """Return the first records without converting the others."""
     return records.to_json_records(limit) if isinstance(records, Columns) else records[:limit]
+
+
+def slice_records(records: Sequence[Record], count: int) -> Sequence[Record]:
+    """Return the first records, in the same form."""
+    return Columns(records.table.slice(0, count)) if isinstance(records, Columns) else records[:count]
 
 
 def list_cursor_values(records: Sequence[Record], field: str) -> list[Any]:

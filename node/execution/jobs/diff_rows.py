@@ -118,7 +118,9 @@ class StreamRows:
             own = plugins.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if {*own} in ({*traced}, set()) else own
-        self.seeks = bool(traced) and self.key == traced and isinstance(self._reader, ReadsByKey)
+        # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
+        is_certain = all(plugin.typed for plugin, _ in self._steps)
+        self.seeks = bool(traced) and self.key == traced and is_certain and isinstance(self._reader, ReadsByKey)
         field = described.schema.index_fields().get(described.schema.key[0]) if self.seeks else None
         if field is not None and field.type.kind in INTEGER_RANGES:  # unless a transform casts it to text
             verbatim = {name for plugin, options in self._steps for name in plugin.list_verbatim_fields(options)}

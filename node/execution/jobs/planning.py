@@ -243,9 +243,14 @@ class RunPlanner:
         source.source_state = {}
         source.highest_cursor = None
         request = replace(plugins.build_request(), hints={**self._hints, **job.hints})
+        if plugins.spec.limit:  # each shard counts only its own rows
+            request = replace(request, hints={**request.hints, "shards": 1})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
             raise PlanInterrupted
+        if plugins.spec.limit and len(shards) > 1:
+            message = f"--limit needs a source that can be read in one part, but this one has {len(shards):,}"
+            raise Permanent(f"{message}; select fewer rows with its own options", code="options")
         if any(shard.restarts for shard in shards) and not plugins.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
         check_shard_keys(shards)

@@ -40,7 +40,7 @@ class ChangeTransforms(ShardTransforms):
         self._checked: set[str] = set()
         self.needed = bool(self.needed or plugins.spec.streams or any(table.get("key") for table in plugins.spec.sink))
 
-    async def open(self) -> None:
+    async def open(self, stream: str = "") -> None:  # noqa: ARG002 -- each table has its own
         self._tables = {}
 
     @property
@@ -58,7 +58,7 @@ class ChangeTransforms(ShardTransforms):
                 replace(job, spec=msgspec.json.encode(replace(spec, transform=steps)))
             )
             self._tables[batch.stream] = plugins, ShardTransforms(plugins)
-            await self._tables[batch.stream][1].open()
+            await self._tables[batch.stream][1].open(batch.stream)
         plugins, transforms = self._tables[batch.stream]
         if not self._mirrors:
             if plugins.spec.transform and not _is_page(batch):

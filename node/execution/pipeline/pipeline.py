@@ -39,7 +39,7 @@ from node.core.protocol.jobs import DeadLetter, JobReport
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
-from node.execution.host.records import close_stream
+from node.execution.host.records import close_stream, slice_records
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
 from node.execution.pipeline.progress import ShardProgress
@@ -239,6 +239,9 @@ class Pipeline:
         background commit failed.
         """
         self._step = self._source_step
+        if self._count_allowed_records() <= 0:
+            self._exhausted = True
+            return None
         try:
             self._check_quota()
             batch = await self._control.wait_interruptibly(stream.__anext__)
@@ -259,6 +262,11 @@ class Pipeline:
         if self._control.stop_reason is not None or self._background_commit_failed():
             return None
         return batch
+
+    def _count_allowed_records(self) -> int:
+        """Count the records that a sample may still write. Its source counts as read when there are none."""
+        limit = self._plugins.spec.limit
+        return sys.maxsize if limit is None else limit - self.progress.written_records
 
     def _check_quota(self) -> None:
         """End an attempt that has read more than a whole quota of its tenant.
@@ -292,6 +300,8 @@ class Pipeline:
         self._step = ""
         if self._transforms.needed:
             await self._plugins.raise_held_alerts()
+        if self._sinks.last_sink_active and (allowed := self._count_allowed_records()) < len(transformed.records):
+            transformed = replace(transformed, records=slice_records(transformed.records, allowed))
         written = await self._sinks.write(transformed, self.progress.letters)
         skipped += self._sinks.pop_older_count()
         self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)

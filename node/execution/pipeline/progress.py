@@ -82,6 +82,11 @@ class ShardProgress:
         return (self._initial_records or 0) + self.counts.written
 
     @property
+    def written_records(self) -> int:
+        """Records that the sink has taken in all attempts, committed or not."""
+        return (self._job.records if self._initial_records is None else self._initial_records) + self._live.written
+
+    @property
     def has_read_records(self) -> bool:
         return self._live.read > 0
 

@@ -9,7 +9,7 @@ from collect_node.plugin.data import list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import drop_stale_fields, to_json_batch
+from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
 
 
@@ -28,14 +28,18 @@ class ShardTransforms:
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
         self._transforms: list[Transform] = []
+        self._last_untyped_step = -1
         self.step = ""
         self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
 
-    async def open(self) -> None:
+    async def open(self, stream: str = "") -> None:
+        """`stream`: the table of a change stream that the transforms are for."""
         self._transforms = []
         for index, table in enumerate(self._plugins.spec.transform):
             self.step = f"transform {table['plugin']}"
-            self._transforms.append(await self._plugins.create_transform(index))
+            self._transforms.append(await self._plugins.create_transform(index, stream))
+            if not type(self._transforms[index]).typed:
+                self._last_untyped_step = index
         self.step = ""
 
     @property
@@ -85,15 +89,33 @@ class ShardTransforms:
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
         self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
-        if not self._transforms[index].typed:
-            batch = to_json_batch(batch, None)
+        transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
-        remaining = batch
-        while True:
-            try:
-                result = self._transforms[index].apply(remaining)
-            except RecordError as error:
-                remaining = rejects.reject_record(error)
-            else:
-                check_batch_type(result)
-                return result if self._transforms[index].typed else drop_stale_fields(batch, result)
+        result = _apply_typed(transform, batch, rejects) if transform.typed else _apply_exact(transform, batch, rejects)
+        if index == self._last_untyped_step and not self._plugins.has_typed_sinks:
+            return convert_inferred_fields(result)
+        return result
+
+
+def _apply_typed(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
+    while True:
+        try:
+            result = transform.apply(batch)
+        except RecordError as error:
+            batch = rejects.reject_record(error)
+        else:
+            check_batch_type(result)
+            return result
+
+
+def _apply_exact(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
+    """Give exact values to a transform that knows nothing of types, and find the types of its result."""
+    values = ExactValues(batch)
+    while True:
+        try:
+            result = transform.apply(values.batch)
+        except RecordError as error:
+            rejects.reject_record(values.remove_refused_record(error))
+        else:
+            check_batch_type(result)
+            return values.restore_types(result, has_origins=transform.tracks_origins)

@@ -126,6 +126,7 @@ class Runner:
             sandboxes=self._sandboxes,
             ask=ask,
             programs=Programs(programs),
+            functions=programs.functions,
             cadence=cadence or Cadence(),
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)

@@ -112,6 +112,7 @@ class NodeConnection(asyncio.Protocol):
             cadence=setup.cadence,
             ask=self._calls.call_service,
             programs=Programs(setup.programs),
+            functions=setup.programs.functions,
             shared={},
         )
         self._bundles = BundleQueue(

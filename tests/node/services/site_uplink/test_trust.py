@@ -32,14 +32,20 @@ CRAWL = {"plugin": "crawl", "urls": ["https://example.com/"], "fields": {"a": "a
 CONTEXT = SpecContext(
     roots={"default": False, "exports": False},
     secrets=frozenset({"SALT", "ADMIN", "upstream.KEY"}),
-    programs=frozenset({"orders", "backup"}),
+    programs=frozenset({"orders", "backup", "a.py:clean#01", "a.py:other#02"}),
     nodes=frozenset({"me"}),
     connections={
         f"{name}@default": build_connection(name, "default", ConnectionSpec(url=url), REGISTRY, granted=True).info
         for name, url in URLS.items()
     },
 )
-GRANTS = {"CONNECTIONS": "till,api,file", "ROOTS": "exports", "SECRETS": "SALT", "PROGRAMS": "orders", "TOKEN": TOKEN}
+GRANTS = {
+    "CONNECTIONS": "till,api,file",
+    "ROOTS": "exports",
+    "SECRETS": "SALT",
+    "PROGRAMS": "orders,a.py:clean",
+    "TOKEN": TOKEN,
+}
 TILL = {"connection": "till", "table": "sales"}
 
 
@@ -58,6 +64,20 @@ def check(spec: dict[str, Any], folder: Path) -> CheckedSpec:
     )
 
 
+def call_function(function: str, digest: str) -> dict[str, Any]:
+    return {"source": TILL, "transform": [{"plugin": "python", "function": function, "digest": digest}]}
+
+
+@pytest.mark.parametrize(
+    ("function", "digest", "reason"),
+    [("a.py:other", "02", "does not allow this function"), ("a.py:clean", "02", "not that of this digest")],
+)
+def test_refuses_code_that_the_owner_has_not_listed(function: str, digest: str, reason: str, tmp_path: Path) -> None:
+    with pytest.raises(InvalidSpec) as refusal:
+        check(call_function(function, digest), tmp_path)
+    assert reason in refusal.value.items[0].message
+
+
 def mask_with(secret: str) -> dict[str, Any]:
     return {"source": TILL, "transform": [{"plugin": "fields", "mask": {"a": "hash"}, "mask_key": {"secret": secret}}]}
 
@@ -71,6 +91,7 @@ def mask_with(secret: str) -> dict[str, Any]:
         {"source": {"plugin": "csv", "path": "exports:*.csv"}},
         {"source": {"plugin": "exec", "program": "orders"}},
         mask_with("SALT"),
+        call_function("a.py:clean", "01"),
     ],
 )
 def test_accepts_what_the_owner_has_listed(spec: dict[str, Any], tmp_path: Path) -> None:

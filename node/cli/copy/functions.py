@@ -1,0 +1,57 @@
+"""The Python functions of `collect copy`. They are the caller's own code, so `node.toml` need not allow them."""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
+from node.cli.failures import UsageError
+from node.config.config import ExecConfig
+from node.spec.functions import get_function_name
+from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, find_digest
+
+Table = dict[str, Any]
+
+
+def add_functions(task: Table, values: Sequence[str]) -> dict[str, str]:
+    """Append a transform for each `--transform`. Returns the folders of those that the calling process serves."""
+    folders = {}
+    for value in values:
+        reference = value
+        if value.endswith(SOCKET_SUFFIX):
+            reference = f"{CALLER}:{Path(value).stem}"
+            folders[reference] = str(Path(value).parent)
+        elif not REFERENCE.fullmatch(value):
+            raise UsageError(f"--transform {value}: write the function as {REFERENCE_FORMS}")
+        if not isinstance(transforms := task.setdefault("transform", []), list):
+            raise UsageError("--set transform: write a list of tables")
+        transforms.append({"plugin": "python", "function": reference})
+    return folders
+
+
+def allow_functions(config: ExecConfig, task: Table, served: dict[str, str]) -> ExecConfig:
+    """Add the functions of the task that `node.toml` does not name. Raises UsageError if one cannot be read."""
+    functions = config.functions | served
+    for table in _iter_transforms(task):
+        if (reference := get_function_name(table)) and REFERENCE.fullmatch(reference):
+            try:
+                find_digest(reference, functions.setdefault(reference, str(Path.cwd())))
+            except InvalidFunction as error:
+                raise UsageError(f"transform {reference}: {error}") from None
+    return replace(config, functions=functions)
+
+
+def list_digests(config: ExecConfig, task: Table) -> list[str]:
+    """List the digests of the functions of a task. With other code, it is another copy."""
+    references = map(get_function_name, _iter_transforms(task))
+    return [find_digest(name, config.functions[name]) for name in references if name and name in config.functions]
+
+
+def _iter_transforms(task: Table) -> Iterator[Table]:
+    """Yield the transforms of a task that has not been checked yet."""
+    streams = task.get("streams")
+    for section in [task, *(streams.values() if isinstance(streams, dict) else ())]:
+        if isinstance(section, dict) and isinstance(section.get("transform"), list):
+            yield from (table for table in section["transform"] if isinstance(table, dict))

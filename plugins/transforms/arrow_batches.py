@@ -1,0 +1,129 @@
+"""Gives a batch to a function as an Arrow table, and finds the types of the table that it returns. It imports pyarrow.
+
+Each column has the Arrow type of its field, also if the source has only text. A row with a value that does not fit is
+rejected, as a sink with columns would reject it.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, Type, arrow, types
+from collect_node.plugin.arrow_values import check_unique_names
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.evolution import transpose_records
+from collect_node.plugin.values import build_converter, has_python_form, infer_type, widen_for_values
+from plugins.transforms.exact_values import describe_field, list_typed_values
+
+
+class ArrowBatch:
+    """One batch on its way through a function. `table`: what the function gets. `rejected`: the rows that it lacks."""
+
+    def __init__(self, batch: Batch) -> None:
+        self._batch = batch
+        self._fields = {name: describe_field(batch.schema, name) for name in list_batch_fields(batch)}
+        self._errors: dict[int, str] = {}
+        self._values = {} if isinstance(batch.records, Columns) else transpose_records(batch.records)
+        self.table = pa.table({name: self._build_column(field) for name, field in self._fields.items()})
+        self.rejected = [Rejected(batch.records[index], self._errors[index], "type") for index in sorted(self._errors)]
+        if self._errors:
+            self.table = self.table.filter(pa.array([index not in self._errors for index in range(len(self.table))]))
+
+    def _list_original_values(self, name: str) -> list[Any]:
+        records = self._batch.records
+        if isinstance(records, Columns) and name in records.table.column_names:
+            return records.list_values(name)
+        return self._values.get(name) or [None] * len(records)
+
+    def _build_column(self, field: Field) -> pa.Array | pa.ChunkedArray:
+        records = self._batch.records
+        if isinstance(records, Columns) and field.name in records.table.column_names and field.type != types.NULL:
+            column = records.table[field.name]
+            if column.type == arrow.to_arrow_type(field.type):
+                return column
+            is_json_form = column.type == pa.string() and field.type.kind in ("binary", "json")
+            if not is_json_form and (cast := arrow.cast_column(column, field.type)) is not None:
+                return cast
+        values = list_typed_values(self._list_original_values(field.name), field)
+        target = infer_type(values) if field.type == types.NULL else field.type
+        converted, misfits = _convert_values(values, target)
+        if misfits and field.inferred:
+            target = widen_for_values(target, [values[index] for index in misfits])
+            converted, misfits = _convert_values(values, target)
+        for index, reason in misfits.items():
+            remedy = "cast the field with `types` of the transform `fields`"
+            self._errors.setdefault(index, f"{field.name}: the value does not fit into {target}: {reason}; {remedy}")
+        return arrow.build_array(converted, target)
+
+    def restore_types(self, table: pa.Table) -> tuple[Sequence[Record], Schema]:
+        """Return the records and the schema of a result. Raises ValueError if it has a type that no sink stores."""
+        check_unique_names(table.column_names)
+        fields = []
+        columns = {}
+        records = self._batch.records
+        for name in table.column_names:
+            field, columns[name] = self._restore_column(name, table[name])
+            fields.append(field)
+            is_whole = isinstance(records, Columns) and name in records.table.column_names and not self._errors
+            if isinstance(records, Columns) and is_whole and table[name].equals(self.table[name]):
+                columns[name] = records.table[name]  # a CSV file keeps its spelling
+        return Columns(pa.table(columns)), Schema(tuple(fields), self._batch.schema.key)
+
+    def _restore_column(self, name: str, column: pa.ChunkedArray) -> tuple[Field, pa.ChunkedArray]:
+        own = arrow.from_arrow_type(column.type)
+        if column.type != arrow.to_arrow_type(own):  # such as the string views of Polars
+            column = column.cast(arrow.to_arrow_type(own))
+        given = self._fields.get(name)
+        if given is None or column.type != self.table[name].type:
+            return Field(name, own, inferred=own == types.NULL), column
+        if given.inferred:
+            return Field(name, own, native=given.native, inferred=True), column
+        if self._has_given_values(name, column):
+            return replace(given, nullable=given.nullable or column.null_count > 0), column
+        return Field(name, own), column
+
+    def _has_given_values(self, name: str, column: pa.ChunkedArray) -> bool:
+        """Check whether a column has only values that the function got in it, as after a filter."""
+        given = self.table[name]
+        if column.equals(given):
+            return True
+        if column.type != pa.string():  # the Arrow type says all about its values
+            return True
+        return bool(pc.all(pc.is_in(column, given.combine_chunks()), min_count=0).as_py())
+
+    def explain_lost_key(self, table: pa.Table) -> str:
+        """Say what the function has done to the primary key; "" if each row has a key of its own that was given."""
+        key = self._batch.schema.key
+        if dropped := [name for name in key if name not in table.column_names and name in self._fields]:
+            return f"drops the column {dropped[0]!r} of the primary key"
+        if not self._fields.keys() >= set(key) or all(table[name].equals(self.table[name]) for name in key):
+            return ""
+        given = _list_keys(self.table, key)
+        returned = _list_keys(table, key)
+        if not set(given) >= set(returned):
+            return f"changes the primary key ({', '.join(key)})"
+        is_repeated = len(returned) - len(set(returned)) > len(given) - len(set(given))
+        return f"returns several rows with the same primary key ({', '.join(key)})" if is_repeated else ""
+
+
+def _list_keys(table: pa.Table, key: Sequence[str]) -> list[str]:
+    return list(map(repr, zip(*(arrow.list_python_values(table[name]) for name in key), strict=True)))
+
+
+def _convert_values(values: Sequence[Any], target: Type) -> tuple[Sequence[Any], dict[int, str]]:
+    """Return values that Arrow can hold, with null in place of each misfit, and the reasons of these by index."""
+    if has_python_form(values, target):
+        return values, {}
+    convert = build_converter(target, arrow.require_arrow_value)
+    converted: list[Any] = []
+    misfits = {}
+    for index, value in enumerate(values):
+        try:
+            converted.append(None if value is None else convert(value))
+        except (ValueError, TypeError, LookupError) as error:
+            misfits[index] = str(error)
+            converted.append(None)
+    return converted, misfits

@@ -1,0 +1,170 @@
+"""Finds, fingerprints and loads the function that a task names as `path/file.py:name` or `module:name`.
+
+The digest of a function covers its file, and the files of the same project that it imports, directly or not. Comments
+and layout do not count. Installed libraries and data files do not count either. Computing it runs none of the code.
+"""
+
+import ast
+import contextlib
+import functools
+import hashlib
+import importlib
+import importlib.util
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from collect_node.plugin.functions import LIBRARY_FOLDERS, InvalidFunction, describe_exception
+from plugins.option_decoding import find_nearest_name
+
+CALLER = "<caller>"
+"""Stands for the module of a function that runs in the process which has called `collect_node.copy`. Its name is that
+of its socket, and ends with its digest."""
+REFERENCE = re.compile(r"([^\0#]+\.py|(?!\d)\w+(\.\w+)*):(?!\d)\w+")
+REFERENCE_FORMS = '"path/file.py:name" or "module:name"'
+
+_modules: dict[tuple[Path, str], ModuleType] = {}
+"""The modules that this process has loaded, by file and digest."""
+_imported_names: set[str] = set()
+"""The names in `sys.modules` that belong to the projects of these modules."""
+_own_folders: list[str] = []
+"""The folders that were added to `sys.path`."""
+
+
+class FunctionCode:
+    """The files of a function as they are now. `folder`: where relative paths begin. Raises InvalidFunction."""
+
+    def __init__(self, reference: str, folder: str) -> None:
+        self._module, _, self._name = reference.rpartition(":")
+        self._is_file = self._module.endswith(".py")
+        self._sources: dict[str, tuple[Path, bytes]] = {}
+        """The file and the content of each module, by name. That of a file which the task names is ""."""
+        if self._is_file:
+            self._file = Path(folder, self._module)
+            self._root = self._file.parent
+        else:
+            self._root = _find_root(self._module.partition(".")[0], Path(folder))
+            self._file = _find_file(self._root, self._module) or Path()
+            if not self._file.name:
+                raise InvalidFunction(f"there is no module {self._module!r}; install it, or write path/file.py:name")
+        self._add_module("" if self._is_file else self._module, self._file)
+        digests = sorted((name, _analyze_source(source)[0]) for name, (_, source) in self._sources.items())
+        self.digest = hashlib.blake2b(repr(digests).encode(), digest_size=8).hexdigest()
+
+    def _add_module(self, name: str, file: Path) -> None:
+        try:
+            self._sources[name] = file, file.read_bytes()
+            imports = _analyze_source(self._sources[name][1])[1]
+        except OSError as error:
+            raise InvalidFunction(f"{file} cannot be read: {error.strerror}; check the path") from None
+        except SyntaxError as error:
+            raise InvalidFunction(f"SyntaxError in {file}, line {error.lineno}: {error.msg}") from None
+        except (ValueError, RecursionError):
+            raise InvalidFunction(f"{file} is not Python code") from None
+        package = name if file.stem == "__init__" else name.rpartition(".")[0]
+        for imported in (package, *imports):
+            with contextlib.suppress(ImportError):  # a relative import without a package
+                other = importlib.util.resolve_name(imported, package)
+                if other and other not in self._sources and (path := self._find_own_file(other)):
+                    self._add_module(other, path)
+
+    def _find_own_file(self, name: str) -> Path | None:
+        is_library = str(self._root) in LIBRARY_FOLDERS and name.partition(".")[0] != self._module.partition(".")[0]
+        return None if is_library else _find_file(self._root, name)
+
+    def load_function(self) -> Any:
+        """Run the module, unless this process has run the same code before. Returns the object with the name."""
+        key = (self._file, self.digest)
+        if key not in _modules:
+            _modules[key] = self._run_module()
+        members = vars(_modules[key])
+        if self._name not in members:
+            near = find_nearest_name(self._name, [name for name, member in members.items() if callable(member)])
+            hint = f"did you mean {near!r}?" if near else "check the name"
+            raise InvalidFunction(f"{self._file} has no function {self._name!r}; {hint}")
+        return members[self._name]
+
+    def _run_module(self) -> ModuleType:
+        """A worker outlives edits of the code, so it forgets the modules of earlier versions first."""
+        for name in _imported_names.intersection(self._sources):
+            sys.modules.pop(name, None)
+        _imported_names.update(self._sources.keys() - sys.modules.keys())
+        _put_on_path(self._root)
+        sys.dont_write_bytecode = True  # cached bytecode misses an edit within the same second
+        try:
+            if not self._is_file:
+                return importlib.import_module(self._module)
+            module = ModuleType(f"_collect_function_{self.digest}")
+            module.__file__ = str(self._file)
+            sys.modules[module.__name__] = module  # dataclasses look their module up
+            code = compile(self._sources[""][1], self._file, "exec", dont_inherit=True)
+            exec(code, vars(module))  # noqa: S102 -- the operator has allowed this file
+        except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
+            fault = describe_exception(error, f"importing {self._module}")
+            raise InvalidFunction(f"{fault.summary}: {fault.detail}") from None
+        return module
+
+
+def _put_on_path(root: Path) -> None:
+    """Search the folder after those of the interpreter, so that it hides no library, but before other projects."""
+    folder = str(root)
+    if folder in _own_folders or folder not in sys.path:
+        sys.path[:] = [entry for entry in sys.path if entry not in _own_folders]
+        _own_folders[:] = [folder, *(other for other in _own_folders if other != folder)]
+        sys.path.extend(_own_folders)
+    importlib.invalidate_caches()
+
+
+def find_digest(reference: str, folder: str) -> str:
+    """Return the digest of a function. Raises InvalidFunction."""
+    if reference.startswith(CALLER):
+        return reference.rpartition("-")[2]
+    return FunctionCode(reference, folder).digest
+
+
+def _find_root(package: str, folder: Path) -> Path:
+    """Return the folder that holds a top-level module: where it is installed, or else the given one."""
+    with contextlib.suppress(ImportError, ValueError):
+        spec = importlib.util.find_spec(package)
+        if spec and (places := [*(spec.submodule_search_locations or ()), *[spec.origin] * spec.has_location]):
+            root = Path(str(places[0])).parent
+            return folder if str(root) in _own_folders else root
+    return folder
+
+
+def _find_file(root: Path, module: str) -> Path | None:
+    stem = root.joinpath(*module.split("."))
+    return next((file for file in (stem / "__init__.py", Path(f"{stem}.py")) if file.is_file()), None)
+
+
+@functools.lru_cache(maxsize=1024)
+def _analyze_source(source: bytes) -> tuple[str, tuple[str, ...]]:
+    """Return the digest of a file, and the names that it imports. Some of these may not be modules."""
+    tree = ast.parse(source)
+    imports = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            imports += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            base = "." * node.level + (node.module or "")
+            imports += [base, *(f"{base}{'.' * bool(node.module)}{alias.name}" for alias in node.names)]
+    return hashlib.blake2b("\0".join(_iter_words(tree)).encode()).hexdigest(), tuple(imports)
+
+
+def _iter_words(node: Any) -> Iterator[str]:
+    """Spell a syntax tree without its empty fields, which differ between versions of Python."""
+    if isinstance(node, ast.AST):
+        yield type(node).__name__
+        for name, value in ast.iter_fields(node):
+            if value not in (None, []):
+                yield name
+                yield from _iter_words(value)
+        yield ")"
+    elif isinstance(node, list):
+        for item in node:
+            yield from _iter_words(item)
+    else:
+        yield ascii(node)

@@ -1,0 +1,191 @@
+"""Sends each row, or each Arrow batch, through a plain Python function.
+
+Code. A node runs only the functions in `[exec] functions` of its node.toml, and offers each with the digest of its
+code. A submit writes that digest into the task. So edited code is an edit of the task, and a node with other code does
+not run it.
+
+Key. The transform promises that the primary key survives, and checks that on every row. If the function changes the key
+or repeats it, a task that upserts by this key stops. Any other task goes on without a primary key.
+"""
+
+from collections.abc import Sequence
+from multiprocessing.connection import Client
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Permanent,
+    PluginContext,
+    PluginOptions,
+    Record,
+    Rejected,
+    Retryable,
+    Schema,
+    Transform,
+    Type,
+)
+from collect_node.plugin.data import TransformNames
+from collect_node.plugin.functions import SOCKET_SUFFIX, Fault, InputKind, InvalidFunction, LocalFunction
+from collect_node.plugin.options import InvalidOption, about
+from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, FunctionCode
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_OWN_KEY = "set key (--key in `collect copy`) to the fields that identify a row afterwards"
+
+
+class PythonOptions(PluginOptions, kw_only=True):
+    function: Annotated[
+        str,
+        about(
+            "The function, as `path/file.py:name` or `module:name`. A node needs the same text in `[exec] functions`.",
+            "transforms.py:clean",
+        ),
+    ]
+    masks: Annotated[
+        bool,
+        about(
+            "The function hides sensitive values. Dead letters and errors then do not show the rows that it gets, and "
+            "new columns are held back, as for a mask.",
+            True,
+        ),
+    ] = False
+    digest: Annotated[
+        str, about("Identifies the code of the function. It is set when the task is submitted.", "5f0c1d2e3a4b6978")
+    ] = ""
+
+    def __post_init__(self) -> None:
+        if not (REFERENCE.fullmatch(self.function) or self.function.startswith(f"{CALLER}:")):
+            raise InvalidOption("function", "does not name a function", allowed=REFERENCE_FORMS)
+
+
+class CallerFunction:
+    """A `LocalFunction` of the process that has called `collect_node.copy`. See `collect_node.client.functions`."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        description: tuple[str, InputKind, bool] = self._send_request(None)
+        self.name, self.takes, self.is_generator = description
+
+    def call_with_rows(self, rows: Sequence[Record]) -> list[list[Record] | Fault]:
+        return list(self._send_request(list(rows)))
+
+    def call_with_table(self, table: "pa.Table") -> "pa.Table | Fault | None":
+        return self._send_request(table)
+
+    def _send_request(self, argument: Any) -> Any:
+        try:
+            with Client(self._address, "AF_UNIX") as connection:
+                connection.send(argument)
+                return connection.recv()
+        except (OSError, EOFError):
+            raise Retryable("the Python process with the function does not answer", code="connection") from None
+
+
+class PythonTransform(Transform[PythonOptions]):
+    """Changes, drops or splits rows with a Python function."""
+
+    defining_options = frozenset({"function", "digest"})
+    operational_options = frozenset({"masks"})
+    tracks_origins = True
+
+    @staticmethod
+    def trace_key(_options: PythonOptions, _stream: str, field: str, _: Type, /) -> str:
+        return field
+
+    @staticmethod
+    def describe_names(options: PythonOptions, /) -> TransformNames:
+        return TransformNames(hides=options.masks)
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        try:
+            self._function = self._load_function()
+        except InvalidFunction as error:
+            raise Permanent(str(error), code="function") from None
+        self._has_lost_key = self._function.is_generator and not context.needs_source_key
+        if self._function.takes != "row":
+            self.typed = True  # type: ignore[misc]  # it depends on the function
+            self.tracks_origins = False  # type: ignore[misc]
+
+    def _load_function(self) -> LocalFunction | CallerFunction:
+        reference = self.options.function
+        if (folder := self.context.functions.get(reference)) is None:
+            remedy = "add it to [exec] functions in node.toml, and restart the node"
+            raise Retryable(f"this node does not allow the function {reference!r}; {remedy}", code="permission")
+        if reference.startswith(CALLER):
+            return CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
+        code = FunctionCode(reference, folder)
+        if code.digest != self.options.digest:
+            raise InvalidFunction(
+                f"the code of {reference} has changed, and the rows that are stored were made by the old code; "
+                "undo the change, or run `collect task apply FILE` to collect them again"
+            )
+        return LocalFunction(code.load_function())
+
+    def apply(self, batch: Batch) -> Batch:
+        result = self._apply_to_rows(batch) if self._function.takes == "row" else self._apply_to_table(batch)
+        return replace(result, schema=Schema(result.schema.fields)) if self._has_lost_key else result
+
+    def _apply_to_rows(self, batch: Batch) -> Batch:
+        records: list[Record] = []
+        origins: list[int] = []
+        rejected = []
+        for index, outcome in enumerate(self._function.call_with_rows(batch.records)):
+            if not isinstance(outcome, Fault):
+                self._check_row_key(batch.schema.key, batch.records[index], outcome)
+                records += outcome
+                origins += [index] * len(outcome)
+            elif outcome.is_fatal:
+                raise Permanent(self._describe_fault(outcome), code="function")
+            else:
+                rejected.append(Rejected(batch.records[index], self._describe_fault(outcome), "function"))
+        return replace(batch, records=records, rejected=rejected, origins=origins)
+
+    def _check_row_key(self, key: Sequence[str], given: Record, rows: Sequence[Record]) -> None:
+        for name in key:
+            for row in rows:
+                if name not in row:
+                    self._give_up_key(f"drops the column {name!r} of the primary key")
+                elif row[name] != given.get(name) or type(row[name]) is not type(given.get(name)):
+                    self._give_up_key(f"changes the column {name!r} of the primary key")
+        if len(rows) > 1:
+            if key:
+                self._give_up_key(f"returns several rows with the same primary key ({', '.join(key)})")
+            own = self.context.task_key
+            keys = [repr([row[name] for name in own]) for row in rows if own and row.keys() >= set(own)]
+            if len(set(keys)) < len(keys):
+                problem = f"{self._function.name} makes several rows with the same key ({', '.join(own)}) of one row"
+                raise Permanent(f"{problem}, so only one would be stored; {_OWN_KEY}", code="key")
+
+    def _give_up_key(self, reason: str) -> None:
+        if self.context.needs_source_key:
+            problem = f"{self._function.name} {reason}, by which the sink updates its rows"
+            raise Permanent(f"{problem}; leave the key as it is, or {_OWN_KEY}", code="key")
+        self._has_lost_key = True
+
+    def _apply_to_table(self, batch: Batch) -> Batch:
+        from plugins.transforms.arrow_batches import ArrowBatch
+
+        given = ArrowBatch(batch)
+        table = self._function.call_with_table(given.table) if given.table.num_columns else None
+        if isinstance(table, Fault) and given.table.num_rows:
+            raise Permanent(self._describe_fault(table), code="function")
+        if table is None or isinstance(table, Fault):  # a function need not expect an empty batch
+            return replace(batch, records=[], rejected=given.rejected, schema=Schema((), batch.schema.key))
+        try:
+            records, schema = given.restore_types(table)
+        except ValueError as error:
+            raise Permanent(f"the result of {self._function.name} cannot be stored: {error}", code="function") from None
+        if reason := not self._has_lost_key and given.explain_lost_key(table):
+            self._give_up_key(reason)
+        return replace(batch, records=records, rejected=given.rejected, schema=schema)
+
+    def _describe_fault(self, fault: Fault) -> str:
+        """The text of an exception may spell a value in any way, so it is left out if the value is to be masked."""
+        if fault.detail and self.context.hides_values:
+            return f"{fault.summary}; its message is not shown, because it may contain a masked value"
+        return f"{fault.summary}: {fault.detail}" if fault.detail else fault.summary
