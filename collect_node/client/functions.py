@@ -9,6 +9,7 @@ does not continue the result of an earlier one.
 """
 
 import contextlib
+import dis
 import functools
 import hashlib
 import inspect
@@ -100,19 +101,23 @@ def hash_function(function: Any) -> str:
     Other objects count only by their class. If the function has the attribute `version`, only that counts.
     """
     version = inspect.getattr_static(function, "version", None)
-    words = _iter_words(function if version is None else str(version), set())
+    words = _iter_words(function if version is None else str(version))
     return hashlib.blake2b("\0".join(words).encode(errors="replace"), digest_size=8).hexdigest()
 
 
-def _iter_words(value: Any, seen: set[int]) -> Iterator[str]:
-    if isinstance(value, _CONSTANT_CLASSES):
-        yield repr(value)
-        return
-    yield type(value).__qualname__
-    if id(value) not in seen:
-        seen.add(id(value))
-        for part in _list_parts(value):
-            yield from _iter_words(part, seen)
+def _iter_words(root: Any) -> Iterator[str]:
+    seen: dict[int, Any] = {}
+    pending = [root]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, _CONSTANT_CLASSES):
+            yield repr(value)
+        elif id(value) in seen:
+            yield type(value).__qualname__
+        else:
+            seen[id(value)] = value
+            pending += (parts := _list_parts(value))
+            yield f"{type(value).__qualname__} {len(parts)}"
 
 
 def _list_parts(value: Any) -> list[Any]:
@@ -122,7 +127,7 @@ def _list_parts(value: Any) -> list[Any]:
     if isinstance(value, dict):
         return [part for item in list(value.items()) for part in item]
     if isinstance(value, set | frozenset):
-        return sorted("\0".join(_iter_words(item, set())) for item in list(value))
+        return sorted("\0".join(_iter_words(item)) for item in list(value))
     if isinstance(value, CodeType):
         return [value.co_code, value.co_exceptiontable, *value.co_names, *value.co_consts]
     if isinstance(value, functools.partial):
@@ -140,21 +145,23 @@ def _list_function_parts(function: FunctionType) -> list[Any]:
     code = function.__code__
     if code.co_filename.startswith(LIBRARY_FOLDERS):
         return [function.__module__, function.__qualname__, vars(function).get("__wrapped__")]
-    parts = [code, function.__defaults__, function.__kwdefaults__]
+    parts: list[Any] = [code, function.__defaults__, function.__kwdefaults__]
     for cell in function.__closure__ or ():
         with contextlib.suppress(ValueError):  # a variable without a value yet
             parts.append(cell.cell_contents)
-    names = list(_iter_global_names(code))
+    uses = list(_iter_name_uses(code))
+    names = [use.argval for use in uses if use.opname in ("LOAD_GLOBAL", "LOAD_NAME")]
     parts += [function.__globals__[name] for name in names if name in function.__globals__]
-    modules = [part for part in parts if isinstance(part, ModuleType) and _is_own_module(part)]
-    return parts + [vars(module)[name] for module in modules for name in names if name in vars(module)]
+    modules = [vars(part) for part in parts if isinstance(part, ModuleType) and _is_own_module(part)]
+    return parts + [members[use.argval] for members in modules for use in uses if use.argval in members]
 
 
-def _iter_global_names(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
+def _iter_name_uses(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions that name a global or an attribute, also those of nested functions."""
+    yield from (instruction for instruction in dis.get_instructions(code) if instruction.opcode in dis.hasname)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _iter_global_names(constant)
+            yield from _iter_name_uses(constant)
 
 
 def _is_own_module(module: ModuleType | None) -> bool:

@@ -17,7 +17,7 @@ import traceback
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Literal
 
 from collect_node.plugin.data import Record
@@ -36,7 +36,7 @@ MAX_MESSAGE_LENGTH = 300
 _STORABLE_CLASSES = frozenset({
     str, int, float, bool, bytes, type(None), Decimal, dt.date, dt.datetime, dt.time, dt.timedelta, uuid.UUID, JsonText,
 })  # fmt: skip
-_FATAL_ERRORS = (NameError, ImportError, MemoryError, SystemExit, KeyboardInterrupt)
+_FATAL_ERRORS = (NameError, ImportError, MemoryError, SystemExit)
 """They say nothing about the row, so another row would raise them too."""
 _ANNOTATION = re.compile(r"(?:^|\.)(Table|RecordBatch|DataFrame|LazyFrame)\b")
 _TABLE_HINT = "the function gets a dict; for an Arrow batch, annotate its parameter with pyarrow.Table"
@@ -113,7 +113,7 @@ class LocalFunction:
         self.is_generator = inspect.isgeneratorfunction(plain)
         if inspect.iscoroutinefunction(plain) or inspect.isasyncgenfunction(plain):
             raise InvalidFunction(f"{self._label} is an `async def`; write a plain `def`")
-        if code and plain is function and not self.is_generator and not _returns_value(plain):
+        if code and plain is function and not self.is_generator and not _returns_value(code):
             raise InvalidFunction(f"{self._label} returns nothing, which would drop every row; add `return row`")
         self.takes = self._choose_input()
 
@@ -178,9 +178,9 @@ class LocalFunction:
         return Fault(summary=summary, is_fatal=True)
 
 
-def _returns_value(function: FunctionType) -> bool:
+def _returns_value(code: CodeType) -> bool:
     """Check whether a function can return anything but None. One that only raises counts as such."""
-    instructions = list(dis.get_instructions(function))
+    instructions = list(dis.get_instructions(code))
     returns_none = []
     for previous, instruction in zip([instructions[0], *instructions], instructions, strict=False):
         if instruction.opname == "RETURN_CONST":
@@ -188,7 +188,7 @@ def _returns_value(function: FunctionType) -> bool:
         elif instruction.opname == "RETURN_VALUE":
             is_none = previous.opname == "LOAD_CONST" and previous.argval is None
             returns_none.append(is_none and not instruction.is_jump_target)
-    return not returns_none or not all(returns_none) or function.__name__ == "<lambda>"
+    return not returns_none or not all(returns_none) or code.co_name == "<lambda>"
 
 
 class _UnstorableValue(Exception):

@@ -4,7 +4,8 @@ They are added as further steps at the end, so the steps of the winner see the r
 A name that does not bind there stops the table, as any other name does.
 
 A transform of another package may hide fields too, and a replica that lacks the package cannot tell. So it is carried
-over, unless the winner uses the same plugin: running it twice could change the values twice.
+over, unless the winner uses the same plugin: running it twice could change the values twice. A Python function
+with `masks` is carried over unless the winner has that very function.
 """
 
 from dataclasses import dataclass, field
@@ -55,7 +56,11 @@ class _Protections:
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
     """Return the transforms of the winner, followed by steps that hide the fields which only the loser hides."""
     known = {"fields", "schema", *(step["plugin"] for step in winner)}
-    steps = [*winner, *(step for step in loser if step["plugin"] not in known)]
+    functions = {step.get("function") for step in winner}
+    steps = [*winner]
+    for step in loser:
+        if step["plugin"] not in known or (step.get("masks") and step.get("function") not in functions):
+            steps.append(step)
     for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
         if options := _build_missing_options(_trace_fields(steps, stream), _trace_fields(loser, stream)):
             steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})

@@ -5,6 +5,7 @@ rejected, as a sink with columns would reject it.
 """
 
 from collections.abc import Sequence
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
@@ -12,10 +13,11 @@ import pyarrow.compute as pc
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, Type, arrow, types
-from collect_node.plugin.arrow_values import check_unique_names
+from collect_node.plugin.arrow_values import INFINITE_TIMES, check_unique_names
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.values import build_converter, has_python_form, infer_type, widen_for_values
+from plugins.files.reading.inference import SHORT_DECIMAL_DIGITS
 from plugins.transforms.exact_values import describe_field, list_typed_values
 
 
@@ -27,7 +29,10 @@ class ArrowBatch:
         self._fields = {name: describe_field(batch.schema, name) for name in list_batch_fields(batch)}
         self._errors: dict[int, str] = {}
         self._values = {} if isinstance(batch.records, Columns) else transpose_records(batch.records)
-        self.table = pa.table({name: self._build_column(field) for name, field in self._fields.items()})
+        self._number_texts: dict[str, tuple[Any, Any]] = {}
+        """For a decimal without a precision, which is text in Arrow: its column as numbers, and as texts."""
+        columns = {name: self._build_column(field) for name, field in self._fields.items()}
+        self.table = pa.table({name: self._parse_numbers(name, column) for name, column in columns.items()})
         self.rejected = [Rejected(batch.records[index], self._errors[index], "type") for index in sorted(self._errors)]
         if self._errors:
             self.table = self.table.filter(pa.array([index not in self._errors for index in range(len(self.table))]))
@@ -58,6 +63,22 @@ class ArrowBatch:
             self._errors.setdefault(index, f"{field.name}: the value does not fit into {target}: {reason}; {remedy}")
         return arrow.build_array(converted, target)
 
+    def _parse_numbers(self, name: str, texts: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+        """Give a decimal without a precision the digits that this batch needs. With NaN, it stays text."""
+        if self._fields[name].type.kind != "decimal" or texts.type != pa.string():
+            return texts
+        try:
+            numbers = pa.array([None if text is None else Decimal(text) for text in texts.to_pylist()])
+            scale = numbers.type.scale if numbers.null_count < len(numbers) else 0
+            is_short = numbers.null_count == len(numbers) or numbers.type.precision <= SHORT_DECIMAL_DIGITS
+            numbers = numbers.cast(pa.decimal128(SHORT_DECIMAL_DIGITS, scale)) if is_short else numbers
+        except (ArithmeticError, TypeError, ValueError):
+            return texts
+        if numbers.null_count != texts.null_count:
+            return texts
+        self._number_texts[name] = numbers, texts
+        return numbers
+
     def restore_types(self, table: pa.Table) -> tuple[Sequence[Record], Schema]:
         """Return the records and the schema of a result. Raises ValueError if it has a type that no sink stores."""
         check_unique_names(table.column_names)
@@ -79,6 +100,12 @@ class ArrowBatch:
         given = self._fields.get(name)
         if given is None or column.type != self.table[name].type:
             return Field(name, own, inferred=own == types.NULL), column
+        if name in self._number_texts:
+            numbers, texts = self._number_texts[name]
+            if column.equals(pa.chunked_array([numbers])):
+                return given, texts
+            indexes = pc.index_in(column, numbers)
+            return (Field(name, own), column) if indexes.null_count else (given, texts.take(indexes))
         if given.inferred:
             return Field(name, own, native=given.native, inferred=True), column
         if self._has_given_values(name, column):
@@ -113,11 +140,17 @@ def _list_keys(table: pa.Table, key: Sequence[str]) -> list[str]:
     return list(map(repr, zip(*(arrow.list_python_values(table[name]) for name in key), strict=True)))
 
 
+def _require_arrow_value(target: Type, value: Any) -> Any:
+    is_infinite = target.kind in ("date", "datetime", "timestamp") and value in INFINITE_TIMES
+    is_text = target.kind == "decimal" and arrow.to_arrow_type(target) == pa.string()
+    return value if is_infinite or is_text else arrow.require_arrow_value(target, value)
+
+
 def _convert_values(values: Sequence[Any], target: Type) -> tuple[Sequence[Any], dict[int, str]]:
     """Return values that Arrow can hold, with null in place of each misfit, and the reasons of these by index."""
     if has_python_form(values, target):
         return values, {}
-    convert = build_converter(target, arrow.require_arrow_value)
+    convert = build_converter(target, _require_arrow_value)
     converted: list[Any] = []
     misfits = {}
     for index, value in enumerate(values):

@@ -30,6 +30,7 @@ from collect_node.plugin.values import (
     is_number_like_code,
     to_json_value,
 )
+from plugins.transforms.json_forms import list_json_forms
 
 _PLAIN_CLASSES = {str, int, bool, type(None)}
 _OPEN_KINDS = ("text", "json", "null")
@@ -137,7 +138,7 @@ class ExactValues:
                 columns[name] = originals
             fields.append(field)
         key = result.schema.key
-        if not has_origins and not (_is_unique(key, columns) and changed.isdisjoint(key)):
+        if not (columns.keys() >= set(key) and changed.isdisjoint(key) and _has_unique_rows(key, columns, origins)):
             key = ()
         return replace(result, records=_build_records(columns, result.records), schema=Schema(tuple(fields), key))
 
@@ -209,10 +210,9 @@ def _fit_type(values: Sequence[Any], target: Type) -> bool:
     return True
 
 
-def _is_unique(key: Sequence[str], columns: dict[str, list[Any]]) -> bool:
-    if not columns.keys() >= set(key):
-        return False
-    keys = list(map(repr, zip(*(columns[name] for name in key), strict=True)))
+def _has_unique_rows(key: Sequence[str], columns: dict[str, list[Any]], origins: list[int] | None) -> bool:
+    """Check that no record has become several."""
+    keys: Sequence[object] = origins or [repr(row) for row in zip(*(columns[name] for name in key), strict=True)]
     return len(set(keys)) == len(keys)
 
 
@@ -224,6 +224,12 @@ def _build_records(columns: dict[str, Any], shapes: Sequence[Record]) -> list[Re
     return [{name: columns[name][index] for name in shape} for index, shape in enumerate(shapes)]
 
 
+def _list_native_forms(values: list[Any], field: Field) -> list[Any]:
+    """Spell the values of MongoDB as its source does."""
+    forms = list_json_forms(values, field)
+    return [value if isinstance(form, ValueError) else form for value, form in zip(values, forms, strict=True)]
+
+
 def convert_inferred_fields(batch: Batch) -> Batch:
     """Return the batch with JSON forms in the fields that have no declared type.
 
@@ -233,8 +239,9 @@ def convert_inferred_fields(batch: Batch) -> Batch:
         return batch
     declared = {field.name for field in batch.schema.fields if not field.inferred}
     columns = transpose_records(batch.records)
+    native = {field.name: field for field in batch.schema.fields if field.native}
     converted = {
-        name: list(map(to_json_value, values))
+        name: _list_native_forms(values, native[name]) if name in native else list(map(to_json_value, values))
         for name, values in columns.items()
         if name not in declared and not set(map(type, values)) <= _PLAIN_CLASSES
     }

@@ -121,8 +121,8 @@ class PythonTransform(Transform[PythonOptions]):
         code = FunctionCode(reference, folder)
         if code.digest != self.options.digest:
             raise InvalidFunction(
-                f"the code of {reference} has changed, and the rows that are stored were made by the old code; "
-                "undo the change, or run `collect task apply FILE` to collect them again"
+                f"the code of {reference} has changed, and a copy must not mix two versions; undo the change, or adopt "
+                "it: repeat `collect copy`, or on a mesh run `collect task apply FILE`"
             )
         return LocalFunction(code.load_function())
 

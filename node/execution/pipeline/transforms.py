@@ -4,7 +4,7 @@ import functools
 
 import msgspec
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Transform
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from collect_node.plugin.data import list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
@@ -63,6 +63,7 @@ class ShardTransforms:
         if binds:
             binder.check_streams(batch.stream)
         dropped: list[Dropped] = []
+        received = batch
         result = batch
         for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
             received = result
@@ -76,7 +77,22 @@ class ShardTransforms:
         self.step = ""
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
+        if batch.schema.fields and not (batch.records or result.schema.fields) and self._plugins.job.mode == "full":
+            result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
+
+    def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
+        """Without rows, only the key of a function's result is known. `received`: what the last transform got."""
+        if received.start is not None or received.end is not None:
+            return result
+        key = result.schema.key
+        fields = tuple(field for field in received.schema.fields if field.name in key)
+        if not fields:
+            self._plugins.warn(
+                f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
+                "if the sink has no such table yet, it gets one with the first rows"
+            )
+        return msgspec.structs.replace(result, schema=Schema(fields, key))
 
     def list_step_fields(self, batch: Batch) -> list[list[str]]:
         """List the fields that each transform gets from this batch, and at last those of the result."""

@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 import pytest
 
 from collect_node import Client, ClientError
+from collect_node.plugin import Batch
+from collect_node.plugin.types import build_schema
 from collect_node.schema.results import RunResult
+from plugins.transforms.arrow_batches import ArrowBatch
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.transport.kit import wait_until
 
@@ -216,6 +220,20 @@ def test_a_function_can_take_arrow_batches(route: Route) -> None:
 def test_arrow_batches_are_built_from_rows(route: Route) -> None:
     assert route.run("keep_batch", **INCREMENTAL).state == "succeeded"
     assert route.read_copy() == route.query("SELECT * FROM a")
+
+
+def test_a_decimal_without_a_precision_is_a_number_in_arrow() -> None:
+    rows: list[dict[str, Any]] = [{"n": "1.5"}, {"n": None}, {"n": "2.25"}]
+    given = ArrowBatch(Batch("", rows, None, 3, schema=build_schema(n="decimal")))
+    assert pc.sum(given.table["n"]).as_py() == Decimal("3.75")
+    records, schema = given.restore_types(given.table.slice(0, 2))
+    assert (list(records), schema) == (rows[:2], build_schema(n="decimal"))
+
+
+def test_an_empty_table_is_created_with_its_key(route: Route) -> None:
+    route.query("DELETE FROM a")
+    assert route.run("upper").state == "succeeded"
+    assert route.query("SELECT id FROM a", "-copy") == []
 
 
 def test_a_row_can_become_none_or_several(route: Route) -> None:
