@@ -72,7 +72,7 @@ def _find_codes(texts: list[Any], inferred: Type) -> dict[int, str]:
 
 
 def build_twin_error(kind: str, new: str, existing: str) -> Permanent:
-    """Build the error for a "table" or a "column" whose name differs only in case from one that the user has."""
+    """Build the error for a "table", "column" or "field" whose name differs only in case from one that the user has."""
     remedy = (
         "set `table` of the sink to that name" if kind == "table" else "rename the field with the transform `fields`"
     )

@@ -17,7 +17,7 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Batch, times
+from collect_node.plugin import Batch, Record, times
 from collect_node.plugin.copies import Repair, RowSelection, digest_rows
 from collect_node.plugin.values import to_json_value
 from plugins.mongodb.connection import Collection
@@ -41,11 +41,16 @@ _PARSERS: tuple[Callable[[str], Any], ...] = (
 
 @dataclasses.dataclass
 class CollectionCopy:
-    """The copy in a collection. `live`: selects the documents that are not marked as deleted."""
+    """The copy in a collection.
+
+    `live`: selects the documents that are not marked as deleted. `written`: the fields that the task has ever written.
+    The others are the user's, so they are neither compared nor repaired. None: the task has never written here.
+    """
 
     target: Collection
     key: Sequence[str]
     live: Mapping[str, Any]
+    written: set[str] | None
 
     async def has_key_index(self) -> bool:
         indexes = (await self.target.index_information()).values()
@@ -67,7 +72,12 @@ class CollectionCopy:
                         names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
                         records = [record for record, name in zip(records, names, strict=True) if name not in seen]
                         seen.update(names)
-                    yield Batch("", records, None, None, rejected=rejected)
+                    yield Batch("", [*map(self._drop_other_fields, records)], None, None, rejected=rejected)
+
+    def _drop_other_fields(self, record: Record) -> Record:
+        if self.written is None or record.keys() <= self.written:
+            return record
+        return {name: value for name, value in record.items() if name in self.written}
 
     def _build_queries(self, selection: RowSelection) -> list[dict[str, Any]]:
         if (keys := selection.keys) is not None:
@@ -94,6 +104,9 @@ class CollectionCopy:
         from pymongo import DeleteOne, ReplaceOne, UpdateOne
 
         writes: list[Any] = []
+        replaced = set[str]().union(
+            ["_id"], self.written or (), repair.rows.schema.index_fields(), *repair.rows.records
+        )
         for key in repair.deleted:
             stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)
             writes += [
@@ -106,6 +119,7 @@ class CollectionCopy:
             stored = await self._find_documents(key, session)
             kept = next((old for old in stored if new.get("_id", old["_id"]) == old["_id"]), None)
             writes += [DeleteOne(_match_whole(old)) for old in stored if old is not kept]
+            new = _add_other_fields(new, [kept] if kept is not None else stored, replaced)
             insert = UpdateOne({field: {"$eq": new[field]} for field in self.key}, {"$setOnInsert": new}, upsert=True)
             writes.append(insert if kept is None else ReplaceOne(_match_whole(kept), new))
         if digest_rows([batch async for batch in self.read_documents(repair.selection, session)]) != repair.digest:
@@ -120,6 +134,13 @@ class CollectionCopy:
     ) -> list[RawBSONDocument]:
         raw: Any = self.target.with_options(_RAW)
         return [*await raw.find(self._match_key(key, numbers=numbers), session=session).to_list()]
+
+
+def _add_other_fields(new: RawBSONDocument, stored: Sequence[RawBSONDocument], replaced: set[str]) -> RawBSONDocument:
+    """Append the stored fields that are not `replaced`. The bytes of the new fields stay as they are."""
+    others = {name: value for document in stored for name, value in document.items() if name not in replaced}
+    elements = bytes(new.raw[4:-1]) + bson.encode(others)[4:-1]
+    return RawBSONDocument((len(elements) + 5).to_bytes(4, "little") + elements + b"\0", _RAW)
 
 
 def _is_number(value: Any) -> bool:

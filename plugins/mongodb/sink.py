@@ -141,6 +141,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
+            self._upserts = UpsertTarget(self._target, context.task)
             await verify.refuse_case_twin(self._target)
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)
@@ -180,6 +181,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         if self._staging is not None:
             with translate_mongo_errors(self.options):
                 await self._refuse_taken_ids(batch, documents)
+                await self._upserts.claim_fields(batch.records, replaces=self._context.replaces)
                 await self._staging.write(documents)
             return
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
@@ -267,7 +269,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
-            is_shared = await verify.has_other_writer(collection.target, copy.task)
+            is_shared = await verify.is_collection_shared(collection.target, copy.task)
         named = (
             choose_bson_field(Field(path, NULL), name) for path, name in self.options.types.items() if "." not in path
         )
@@ -299,7 +301,10 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             raise Permanent(f"a document of the repair is refused: {error.reason}", code="not-repairable") from None
         with translate_mongo_errors(self.options):
             mark = build_mark(choose_on_delete(self.options.on_delete, changes=True)) if copy.changes else {}
-            write = functools.partial((await self._open_copy(copy)).repair_documents, repair, encoded, mark)
+            collection = await self._open_copy(copy)
+            if collection.written is not None:
+                await UpsertTarget(collection.target, copy.task).claim_fields(records)
+            write = functools.partial(collection.repair_documents, repair, encoded, mark)
             if not await self._has_transactions():
                 return await write(None)
             async with (await self._mongo.get_client()).start_session() as session:
@@ -308,7 +313,8 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
         live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
-        return CollectionCopy(await self._mongo.get_collection(name), copy.key, live)
+        target = await self._mongo.get_collection(name)
+        return CollectionCopy(target, copy.key, live, await UpsertTarget(target, copy.task).read_written_fields())
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0
@@ -383,14 +389,26 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         checkpoint = await self._load_checkpoint()
         await runs.fence_older_runs(self._target, context)
         self._transactions = await self._has_transactions()
-        self._upserts = UpsertTarget(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
         if choose_on_delete(self.options.on_delete, changes=False) != "keep":
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
             await self._seen_keys.create_index()
-        if list(self._context.key) != ["_id"] and not self.context.site:
-            await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
+        if not self.context.site:
+            await verify.has_joined_collection(self._target, context.task)  # it stores the answer for later runs
+            await self._create_key_index(context.key)
         return checkpoint
+
+    async def _create_key_index(self, key: Sequence[str]) -> None:
+        from pymongo.errors import DuplicateKeyError
+
+        if list(key) == ["_id"]:
+            return
+        await self._upserts.refuse_twin_fields(key)
+        try:
+            await self._target.create_index([(field, 1) for field in key], unique=True)
+        except DuplicateKeyError:
+            problem = f"several documents of {self._target.name!r} have the same {', '.join(key)}, or none"
+            raise Permanent(f"{problem}; correct or delete them, or choose another key", code="key") from None
 
     async def _load_checkpoint(self) -> Checkpoint:
         """Return the shard's position. Its checkpoint is created if it is missing."""

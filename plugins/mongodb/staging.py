@@ -30,8 +30,9 @@ from collect_node.plugin.runs import (
     decide_publication,
     rank_run,
 )
+from collect_node.plugin.tables import build_foreign_rows_error
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection, has_transactions
-from plugins.mongodb.sites import find_replaced
+from plugins.mongodb.sites import TASKS, find_replaced
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"
@@ -115,12 +116,8 @@ async def _publish_staged_records(target: Collection, run: RunSummary, run_docum
         return  # a late run that only appends can still be added
     replaces = publication is Publication.REPLACE
     is_first = before is None and run_document["state"] == "open"
-    if replaces and is_first and not site and await target.find_one({}, {"_id": 1}):
-        raise Permanent(
-            f"the collection {target.name!r} has documents from elsewhere, which a full run would delete; choose "
-            "another collection, or empty this one and retry",
-            code="table-taken",
-        )
+    if replaces and is_first and not site and await _has_foreign_documents(target, run.task):
+        raise build_foreign_rows_error(f"the collection {target.name!r}")
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
     if not await _move_staged_records(target, run, run_document, site, replaces=replaces) or not run.complete:
         return
@@ -129,6 +126,14 @@ async def _publish_staged_records(target: Collection, run: RunSummary, run_docum
     async for older in runs.find(others):
         if rank_run(older["generation"], older["run"]) < rank_run(run_document["generation"], run_document["run"]):
             await _drop_old_run(target, older, replaces=replaces)
+
+
+async def _has_foreign_documents(target: Collection, task: str) -> bool:
+    """Before the task's first staged run, only its upserts can have written documents."""
+    states = await target.database[TASKS].find({"collection": target.name}).to_list()
+    upserted = [state for state in states if state["task"] == task and "upserted" in state]
+    is_own = len(states) == 1 and any(state.get("joined") is False for state in upserted)
+    return not is_own and await target.find_one({}, {"_id": 1}) is not None
 
 
 async def _move_staged_records(

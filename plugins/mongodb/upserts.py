@@ -15,6 +15,7 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
+from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT
 from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.mongodb.sites import SOURCE_ID
@@ -22,6 +23,8 @@ from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
 
 FIELDS = f"{INTERNAL_PREFIX}fields"
 KEYS_PER_QUERY = 2000
+SAMPLED_DOCUMENTS = 100
+"""How many documents are searched for a field whose name differs only in case from a new one."""
 _ADDED_FIELDS = ("_id", SOURCE_ID, DELETED_AT, CHANGE, CHANGED_AT)
 
 
@@ -67,7 +70,7 @@ def select_fields(names: Sequence[str]) -> dict[str, Any]:
 
 @dataclasses.dataclass(eq=False)
 class UpsertTarget:
-    """A collection into which a task upserts."""
+    """A collection into which a task writes."""
 
     collection: Collection
     task: str
@@ -79,13 +82,33 @@ class UpsertTarget:
     def _identify_field(self, name: str) -> dict[str, str]:
         return {"task": self.task, "collection": self.collection.name, "field": name}
 
-    async def claim_fields(self, records: Sequence[Record]) -> None:
-        """Store that the task writes the fields of these records. Call it outside of transactions."""
+    async def read_written_fields(self) -> set[str] | None:
+        """Return the fields that the task has ever written, or None if it has never written to the collection."""
+        own = {"_id.task": self.task, "_id.collection": self.collection.name}
+        names = {claim["_id"]["field"] async for claim in self.collection.database[FIELDS].find(own)}
+        return {*names, *_ADDED_FIELDS} if names else None
+
+    async def refuse_twin_fields(self, names: Names[str]) -> None:
+        """Raise Permanent if the documents of the user spell one of these fields in another case."""
+        sample = self.collection.with_options(codec_options=RAW_OPTIONS).find(limit=SAMPLED_DOCUMENTS)
+        stored = {name async for document in sample for name in document}
+        new = {name.casefold(): name for name in names if name not in stored}
+        twins = {name for name in stored if name.casefold() in new and name not in names}
+        if twins and (twins := twins - (await self.read_written_fields() or set())):
+            raise build_twin_error("field", new[min(twins).casefold()], min(twins))
+
+    async def claim_fields(self, records: Sequence[Record], *, replaces: bool = False) -> None:
+        """Store that the task writes the fields of these records. Call it outside of transactions.
+
+        Raises Permanent as `refuse_twin_fields` does, unless the run `replaces` the stored documents.
+        """
         from pymongo import ReplaceOne
 
         if self._is_collated is None:
             self._is_collated = "collation" in await self.collection.options()
         if names := set[str]().union(*records) - self._written:
+            if not replaces:
+                await self.refuse_twin_fields(names)
             claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]
             await self.collection.database[FIELDS].bulk_write(claims, ordered=False)
             self._written |= names

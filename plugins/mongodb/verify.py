@@ -36,7 +36,14 @@ async def read_content(target: Collection, task: str) -> SinkContent:
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
     history = await read_history(target, task)
-    return SinkContent(history=history, has_records=documents > 0, is_foreign=other is not None or documents > known)
+    is_foreign = other is not None or documents > known or bool(documents and state.get("joined"))
+    return SinkContent(history=history, has_records=documents > 0, is_foreign=is_foreign)
+
+
+async def is_collection_shared(target: Collection, task: str) -> bool:
+    """Tell whether the collection may have documents from before this task, or from another task."""
+    state = await _read_state(target, task)
+    return bool(state.get("joined") or state.get("shared")) or await has_other_writer(target, task)
 
 
 async def has_other_writer(target: Collection, task: str) -> bool:

@@ -452,7 +452,7 @@ async def test_a_frozen_node_does_not_overwrite_a_newer_result(
 async def test_documents_from_elsewhere_are_kept(collection: SinkCollection) -> None:
     collection.rows.insert_one({"id": 99})
     await collection.commit_rows(R1, ROWS)
-    with pytest.raises(Permanent, match="has documents from elsewhere"):
+    with pytest.raises(Permanent, match="has rows from elsewhere"):
         await collection.publish(R1, replaces=True)
     with pytest.raises(Permanent, match="belongs to task t, so task other cannot write there"):
         await collection.commit_rows(R1, ROWS, task="other")
