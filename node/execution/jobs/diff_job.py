@@ -25,7 +25,7 @@ from node.execution.jobs.diff_recheck import RowChecker, count_kinds, identify_r
 from node.execution.jobs.diff_rows import StreamRows
 from node.execution.jobs.diff_subject import Subject
 from node.execution.jobs.planning import collects_several_streams
-from node.execution.jobs.repair_risk import find_repair_loss
+from node.execution.jobs.repair_risk import find_repair_loss, require_current_state
 from node.spec import streams
 from node.spec.companions import DIFFERENT, NOT_COMPARED, REPAIRED, explain_incomparable
 from plugins.diff import results
@@ -182,6 +182,7 @@ class DiffJob:
             result.notes.append("not repaired, because that would destroy data and was not confirmed")
         elif wants_repair and not rows.copy.repair_obstacle:
             try:
+                await require_current_state(rows.plugins, result.sink)
                 remaining = await checker.repair_differences(confirmed)
             except Permanent as error:
                 result.notes.append(f"not repaired: {self._describe_error(error, self.step)}")

@@ -49,6 +49,12 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
     return None
 
 
+async def require_current_state(plugins: JobPlugins, index: int) -> None:
+    """Raise Permanent if an older version has written the sink. A confirmation does not allow its repair."""
+    if plugins.get_sink_traits(index).has(Verifiable):
+        decode_identity((await plugins.read_sink_content(index)).history.identity)
+
+
 async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: int | None) -> bool:
     """Check whether the extra rows of a copy can be other rows than those that the source has deleted since its run.
 

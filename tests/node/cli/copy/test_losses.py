@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pymongo import MongoClient
 from redis import Redis
 
 from tests.node.cli.copy.conftest import COMMAND, read_error, read_result
@@ -110,3 +111,16 @@ def test_a_copy_asks_before_it_overwrites_foreign_redis_hashes(redis: str) -> No
         Path("t.csv").write_text("id,name\n1,b\n")
         read_result(*arguments)
         assert client.hget("foreign-user:1", "name") == b"b"
+
+
+@pytest.mark.usefixtures("_shop")
+def test_a_confirmed_repair_leaves_the_copy_of_an_older_version_untouched(mongodb: str) -> None:
+    url = f"{mongodb}/older_copy?directConnection=true"
+    read_result("shop.db", url)
+    with MongoClient[dict[str, Any]](url) as client:
+        database = client.get_default_database()
+        older = '{"created_ms": 1, "request": "r", "generation": 0}'
+        database["_collect_tasks"].update_many({}, {"$set": {"identity": older}})
+        run_sql("shop.db", "UPDATE t SET name = 'new'")
+        assert repair_copy("shop.db", url, "--yes")[0] == 1
+        assert sorted(database.t.distinct("name")) == ["a", "b"]
