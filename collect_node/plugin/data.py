@@ -425,6 +425,7 @@ class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
         history: What the sink remembers of the task. The run is that of another task if the task would continue it.
         has_records: The destination is not empty.
         is_foreign: The destination belongs to another task, or has records that the task has not written.
+        is_foreign_by_stream: `is_foreign` for each table that it has written, if the sink `RoutesChanges`.
         warning: Describes other data at the destination that will stay there.
 
     """
@@ -432,6 +433,7 @@ class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
     history: SinkHistory = SinkHistory()
     has_records: bool = False
     is_foreign: bool = False
+    is_foreign_by_stream: dict[str, bool] = {}
     warning: str = ""
 
 

@@ -55,6 +55,8 @@ _KNOWN_FEATURES = {
 _PHYSICAL_NAME = "delta.columnMapping.physicalName"
 _FIELD_ID = "delta.columnMapping.id"
 _MAPPING_MODE = "delta.columnMapping.mode"
+_DECLARED_TEXT = "__CHAR_VARCHAR_TYPE_STRING"
+"""In the metadata of a column: its type as Spark has declared it, such as `varchar(10)` or `array<char(2)>`."""
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 
 
@@ -171,6 +173,7 @@ class DeltaLakeTable(LakeTable[Any]):
             own_columns=_get_settings(log).get(COLUMNS_PROPERTY, ""),
             obstacle=_find_obstacle(log),
             required_parts=[*list_required_parts({"fields": fields.values()})],
+            max_lengths={name: length for name, field in fields.items() if (length := _read_max_length(field))},
             handle=log,
         )
 
@@ -367,6 +370,11 @@ def _get_settings(log: _Log) -> dict[str, str]:
     return log.table.metadata().configuration
 
 
+def _read_max_length(field: dict[str, Any]) -> int | None:
+    match = re.fullmatch(r"(?:var)?char\((\d+)\)", str(field["metadata"].get(_DECLARED_TEXT)), re.IGNORECASE)
+    return int(match[1]) if match else None
+
+
 def _find_obstacle(log: _Log) -> str:
     protocol = log.table.protocol()
     settings = _get_settings(log)
@@ -378,6 +386,9 @@ def _find_obstacle(log: _Log) -> str:
         return "it has constraints"
     if any(name.startswith("delta.") for field in log.fields.values() for name in field["metadata"]):
         return "it has generated columns, identity columns or invariants"
+    for name, field in log.fields.items():
+        if _DECLARED_TEXT in to_text(field) and not _read_max_length(field):
+            return f"its column {name} has a char or varchar inside"
     return "it has deletion vectors" if log.masked else ""
 
 

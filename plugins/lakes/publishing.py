@@ -118,7 +118,7 @@ class TablePublisher:
                 snapshot = load_writable(table)
                 is_empty = bool(table.context.site) or not (snapshot and snapshot.rows)  # a site sees no foreign rows
                 record = replace(record, is_owned=record.is_owned or is_empty) if record else None
-                record = record or TableRecord(is_owned=is_empty)
+                record = record or TableRecord(is_owned=is_empty or self._is_handed_over(table))
                 if deletes and not is_empty and not (record.is_owned and not self.folder.list_other_writers()):
                     commit = _spare_foreign_rows(table, commit)
                 choose_schema(table, snapshot, commit)
@@ -128,6 +128,11 @@ class TablePublisher:
             written = sorted({*record.written, *commit.staged.written})
             tables[name] = replace(record, generation=generation, written=written)
         return replace(state, tables=tables, pending=pending)
+
+    def _is_handed_over(self, table: LakeTable[Any]) -> bool:
+        """`take_over` notes that next to the table, whereas a mirror of several tables has its state elsewhere."""
+        record = TaskFolder(table.store, self.folder.task).state.read().tables.get("")
+        return record is not None and record.is_owned
 
     def finish_commits(self) -> TaskState:
         """Carry out the pending commits, and return a state without any."""
@@ -153,6 +158,8 @@ class TablePublisher:
             if self.folder.state.read().pending.get(name) != commit:
                 return record
             _require_earlier_commits(table, snapshot, commit, record)
+            has_added_rows = record.has_added_rows or bool(snapshot and record.marker and snapshot.rows > record.rows)
+            record = replace(record, has_added_rows=has_added_rows and not commit.replaces)
             if not (schema := choose_schema(table, snapshot, commit)).fields:
                 return record
             edit = TableEdit(table, snapshot, schema)

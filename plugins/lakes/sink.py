@@ -42,10 +42,19 @@ from collect_node.plugin.tables import (
 )
 from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
-from plugins.files.stores.store import translate_disk_errors
+from plugins.files.stores.store import FileStore, translate_disk_errors
 from plugins.files.writing.history import JOURNAL_TABLE
 from plugins.files.writing.partitions import split_time_unit
-from plugins.lakes.state import PendingCommit, ShardState, StagedRows, TableRecord, TaskFolder, TaskState, name_writer
+from plugins.lakes.state import (
+    STATE_FOLDER,
+    PendingCommit,
+    ShardState,
+    StagedRows,
+    TableRecord,
+    TaskFolder,
+    TaskState,
+    name_writer,
+)
 from plugins.lakes.table import LakeSinkOptions, LakeTable, Snapshot
 from plugins.option_kinds import STORE_ACCESS
 from plugins.tables.sites import name_sites_owner
@@ -179,6 +188,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         load = load if self._is_mirror else ""
         if (name, load) not in self._buffers:
             snapshot = await self._run(load_writable, table := await self._open_table(name))
+            if snapshot is None:
+                await self._refuse_twin(table)
             keeps_columns = self.context.site or not (load or self._starts_afresh(name))
             stored = Schema()
             if snapshot:
@@ -195,6 +206,21 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
             self._buffers[name, load] = RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
         return self._buffers[name, load]
+
+    async def _refuse_twin(self, table: LakeTable[Any]) -> None:
+        """Raise Permanent if the user has a table beside this new one, whose name differs only in case."""
+        parent, slash, name = table.options.path.rstrip("/").rpartition("/")
+        if parent.endswith("/") or name.casefold() in map(str.casefold, self._state.tables):  # a bucket, or our own
+            return
+        twins: list[str] = []
+        with contextlib.suppress(CollectError):  # the task may be allowed to use only its own folder
+            store = await address.open_store(table.context, parent or slash or ".")
+            with contextlib.closing(store):
+                twins = await self._run(_list_twins, store, name, table.metadata_folder)
+        if twins:
+            problem = f"the table {name!r} would be created beside the existing table {twins[0]!r}"
+            remedy = f"To fill {twins[0]!r}, name it in `path` of the sink; otherwise rename one of them"
+            raise Permanent(f"{problem}. {remedy}", code="case-twin")
 
     def _choose_partition(self, batch: Batch, snapshot: Snapshot | None, *, is_new: bool) -> Sequence[str]:
         """For the changes of several tables, `partition` applies to the new tables that have its fields."""
@@ -374,18 +400,23 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
     async def read_content(self, task: str) -> SinkContent:
         state = await self._read_state(task)
         has_records = False
-        is_foreign = False
+        is_foreign: dict[str, bool] = {}
         for name in state.tables or [""]:
             snapshot = await self._run((await self._open_table(name)).load)
             record = state.tables.get(name)
             rows = snapshot.rows if snapshot else 0
-            if record is None:  # a mirror keeps its state in another folder, so only the table's marker tells of it
-                is_own = bool(snapshot and snapshot.marker and not snapshot.is_user_table())
-            else:
-                is_own = record.is_owned and (rows <= record.rows or name in state.pending)
+            is_own = False
+            if record is not None and record.is_owned and not record.has_added_rows:
+                is_committing = name in state.pending or bool(snapshot and snapshot.marker > record.marker)
+                is_own = rows <= record.rows or is_committing
             has_records = has_records or rows > 0
-            is_foreign = is_foreign or (rows > 0 and not is_own)
-        return SinkContent(history=await self.read_history(task), has_records=has_records, is_foreign=is_foreign)
+            is_foreign[name] = rows > 0 and not is_own
+        return SinkContent(
+            history=await self.read_history(task),
+            has_records=has_records,
+            is_foreign=any(is_foreign.values()),
+            is_foreign_by_stream=is_foreign if self._create_sink else {},
+        )
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:
         from plugins.lakes.copies import compute_fingerprint
@@ -481,3 +512,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if (rows := await self._run(repair_rows, table, copy, repair, record.written if record else ())) is not None:
             await self._update_record(copy.task, name, rows=rows)
         return rows is not None
+
+
+def _list_twins(store: FileStore, name: str, metadata_folder: str) -> list[str]:
+    """List the tables of a folder that no task writes, and whose names differ only in case from this one."""
+    similar = [folder for folder in store.list_folders() if folder != name and folder.casefold() == name.casefold()]
+    telling = {metadata_folder, STATE_FOLDER}
+    return [folder for folder in similar if telling.intersection(store.list_folders(folder)) == {metadata_folder}]

@@ -199,7 +199,15 @@ class RowBuffer:
         names = [evolution.get_column(name).name for name in table.column_names]
         table = table.rename_columns(names)
         self._check_rows(batch, table, deletes)
+        self._check_lengths(batch, table, deletes)
         return table, deletes
+
+    def _check_lengths(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
+        limits = self._snapshot.max_lengths if self._snapshot else {}
+        for name in limits.keys() & {*table.column_names}:
+            is_long = pc.greater(pc.utf8_length(table[name].cast(pa.large_string())), limits[name]).fill_null(False)
+            reason = f"{name}: its column holds at most {limits[name]} characters; change the column"
+            _refuse_rows(batch, pc.and_not(is_long, deletes), reason)
 
     def _check_rows(self, batch: Batch, table: pa.Table, deletes: pa.Array) -> None:
         key = self.spell_names(self.key)

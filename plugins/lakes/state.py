@@ -67,12 +67,14 @@ class TableRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         is_owned: It had no rows when the task came, or was handed over.
+        has_added_rows: A commit has found more rows than the one before had left, and they were not replaced since.
         written: The columns that the task has ever written, in lower case. If a record lacks one, it becomes null. An
             upsert keeps the values of all other columns.
 
     """
 
     is_owned: bool
+    has_added_rows: bool = False
     written: Sequence[str] = ()
     generation: int = 0
     marker: int = 0
@@ -176,6 +178,7 @@ class TaskFolder:
 
     def __init__(self, store: FileStore, task: str) -> None:
         self.store = store
+        self.task = task
         self._folder = f"{STATE_FOLDER}/{name_writer(task)}"
         self.state = StateFile(store, f"{self._folder}/task", TaskState)
 

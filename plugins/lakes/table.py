@@ -154,6 +154,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         obstacle: Why the format cannot write to this table, such as "it has constraints"; "" if it can.
         required_parts: The paths to values inside columns that must not be null. A path begins with the column, and
             has the name for a field of a struct, None for all items of a list or a map, and 1 for a value of a map.
+        max_lengths: Text column -> the most characters that a value may have.
         handle: For the format's own use.
         other_files: Set by `load_own` for a site: the files of the other sites, which `files` then lacks.
 
@@ -167,6 +168,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     own_columns: str = ""
     obstacle: str = ""
     required_parts: Sequence[PartPath] = ()
+    max_lengths: Mapping[str, int] = {}
     handle: Any = None
     other_files: Sequence[DataFile] = ()
 

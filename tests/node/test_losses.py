@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pyarrow as pa
 import pytest
+from deltalake import write_deltalake
 
 from collect_node import Client, ProblemError, RunFailed, Unconfirmed
 from collect_node.plugin import Plugin
@@ -24,6 +26,8 @@ from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
 from plugins.registry import Registry
 from tests.node.running import RunningNode, node
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.lakes.formats import FORMATS
 from tui.view import ControlCommand
 from tui.watcher import MeshWatcher
 
@@ -225,6 +229,31 @@ def test_rows_that_others_added_to_a_full_copy_are_not_dropped_unasked(shop: Sho
     assert shop.read_copy()[-1] == (9, "mine")
     client.run(shop.name, full_refresh=True, yes=True)
     assert [row[0] for row in shop.read_copy()] == [1, 2, 3]
+
+
+def test_rows_that_others_added_to_a_lake_mirror_are_not_dropped_unasked(
+    node: RunningNode, postgresql_logical: str
+) -> None:
+    source = ScratchDatabase(postgresql_logical)
+    for table in ("a", "b"):
+        source.run(f"CREATE TABLE {table} (id bigint PRIMARY KEY)", f"INSERT INTO {table} VALUES (1)")
+    client = Client(node.url)
+    client.add_connection("mirrored", source.url)
+    spec = {
+        "name": "lake-mirror",
+        "mode": "incremental",
+        "source": {"plugin": "postgresql-changes", "connection": "mirrored", "idle_timeout": 0.1},
+        "sink": {"plugin": "delta", "path": "lake-mirror/{stream}"},
+    }
+    client.run(spec)
+    assert client.plan_edit("lake-mirror", spec | EDIT).losses == []
+    write_deltalake(node.root / "lake-mirror/a", pa.table({"id": [9]}), mode="append")
+    assert [loss.tables for loss in client.plan_edit("lake-mirror", spec | EDIT).losses] == [("a",)]
+    with pytest.raises(Unconfirmed, match="somebody else"):
+        client.start_run("lake-mirror", full_refresh=True)
+    client.run("lake-mirror", full_refresh=True, yes=True)
+    assert FORMATS["delta"].read(node.root, "lake-mirror/a").to_pylist() == [{"id": 1}]
+    assert client.plan_edit("lake-mirror", spec | EDIT).losses == []
 
 
 def test_a_row_that_was_added_to_a_large_copy_is_noticed(shop: Shop) -> None:

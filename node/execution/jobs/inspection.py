@@ -116,6 +116,9 @@ class TaskInspector:
         return Inspection(inspected, warnings)
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
+        if self._plugins.captures_changes:
+            shared = await self._inspect_sink(self._plugins, 0)
+            return Inspection([_narrow_to_table(shared, plan.name) for plan in plans])
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
@@ -140,9 +143,8 @@ class TaskInspector:
             return Inspection([InspectedStream(name="", sinks=[shared])], list(preview.warnings))
         for name in (name for name in preview.keys if not changes.get_rules(name).skip):
             spec = replace(plugins.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
-            own = await self._inspect_sink(
-                plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec))), 0
-            )
+            narrowed = plugins.derive_plugins(replace(plugins.job, spec=msgspec.json.encode(spec)))
+            own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
             history = own.content.history if is_folder else shared.content.history
             sink = replace(own, content=replace(own.content, history=history), identity=shared.identity)
             streams.append(InspectedStream(name=name, sinks=[sink]))
@@ -159,13 +161,16 @@ class TaskInspector:
             raise Permanent(mask_secrets(f"{failed.name}: {failed.error}", plugins.secret_values), code="stream")
         return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
 
-    async def _inspect_sink(self, plugins: JobPlugins, index: int) -> InspectedSink:
+    async def _inspect_sink(self, plugins: JobPlugins, index: int, *, is_foreign: bool | None = None) -> InspectedSink:
+        """`is_foreign`: the answer of the sink that holds the state of this table, if that is another one."""
         table = plugins.spec.sink[index]
         task = plugins.job.key.task
         self.step = f"sink {table['plugin']}"
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
+            if is_foreign is not None:
+                content = replace(content, is_foreign=is_foreign)
             identity = decode_identity(content.history.identity)
             is_edited = self._call.compare and await is_copy_edited(sink, task, content, identity)
             copied_rows = self._call.copied_rows.get(plugins.stream_name)
@@ -185,3 +190,11 @@ class TaskInspector:
             keeps_rows=keeps_deleted_rows(plugins, index),
             is_edited=is_edited,
         )
+
+
+def _narrow_to_table(shared: InspectedSink, name: str) -> InspectedStream:
+    """Describe one table of a sink that takes the changes of all. The name "" stands for all of them."""
+    content = shared.content
+    if name and content.is_foreign_by_stream:
+        content = replace(content, is_foreign=content.is_foreign_by_stream.get(name, False))
+    return InspectedStream(name=name, sinks=[replace(shared, content=content)])

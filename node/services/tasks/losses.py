@@ -6,7 +6,7 @@ a repeated submit are treated alike: each makes streams start over, and the next
 Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror that
 follows deletes do. All other copies keep rows that the source may no longer have.
 
-A plain full copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
+Such a copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
 before a change that starts the copy over.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from collect_node.plugin import Source
+from collect_node.plugin import RoutesChanges, Source
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site
@@ -63,7 +63,7 @@ class InspectCopies(Call[list[str]], name="inspect-copies"):
 
 
 class ReplacedCopies(msgspec.Struct, kw_only=True):
-    """The plain full copies that a change would replace.
+    """The plain full copies and mirrors that a change would replace.
 
     `node`: can answer `call`; None if no node can. `tables`: stream -> how a loss names its copy. `has_same_sink`: the
     change leaves the destination as it is.
@@ -141,17 +141,19 @@ class TaskLosses:
     def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
         """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
 
-        The files of a folder that others have added are never deleted, so only sinks with tables count.
+        The files of a folder that others have added are never deleted, so only sinks with tables count. Of the mirrors,
+        only a lake table can tell its own rows from those of others.
         """
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= {*sink.modes} for sink in sinks)
-        if after.sites is not None or self._source.captures_changes or not has_tables:
+        counts_rows = not self._source.captures_changes or all(sink and sink.has(RoutesChanges) for sink in sinks)
+        if after.sites is not None or not (has_tables and counts_rows):
             return None
         plain = [
             stream
             for stream in self._list_restarted_streams(self._list_streams(), commands, after)
-            if stream.mode == "full" and self._has_rows(stream) and self._get_write_mode(stream, 0) == "replace"
+            if self._has_rows(stream) and self._is_plain_copy(stream)
         ]
         if not plain:
             return None
@@ -173,6 +175,11 @@ class TaskLosses:
             tables={stream.name: self._name_tables([stream], after) for stream in plain},
             has_same_sink=identities[0] == identities[1],
         )
+
+    def _is_plain_copy(self, stream: StreamDetail) -> bool:
+        if stream.mode == "changes":
+            return self._get_write_mode(stream, 0) == "upsert" and not self._keeps_old_rows(stream)
+        return stream.mode == "full" and self._get_write_mode(stream, 0) == "replace"
 
     def _list_replay_losses(self, ids: set[str]) -> list[Loss]:
         """An upsert can refuse an outdated record only by its cursor. Without one, the order of a replay is unknown.

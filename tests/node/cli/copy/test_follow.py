@@ -13,8 +13,10 @@ import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import pyarrow as pa
 import pymongo
 import pytest
+from deltalake import write_deltalake
 
 import collect_node
 from tests.node.cli.copy.conftest import COMMAND, run_copy
@@ -22,6 +24,7 @@ from tests.node.cli.copy.test_servers import ORDERS, ROWS, create_database, run_
 from tests.plugins.databases import ScratchDatabase, query_file
 from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
+from tests.plugins.lakes.formats import FORMATS
 
 LEFT = """
     SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
@@ -89,6 +92,25 @@ def test_a_mirror_follows_until_ctrl_c_and_leaves_nothing(postgresql_logical: st
         assert "REPLICA IDENTITY FULL" in LOG.read_text()
     assert "tags is stopped" in LOG.read_text()
     assert run_psql(shop, LEFT) == []
+
+
+def test_a_lake_mirror_asks_before_it_drops_the_rows_of_others(postgresql_logical: str) -> None:
+    def add_tag(number: int) -> None:
+        write_deltalake("lake/tags", pa.table({"id": pa.array([number], pa.int32())}), mode="append")
+
+    def read_tags() -> list[int]:
+        return sorted(FORMATS["delta"].read(Path.cwd(), "lake/tags")["id"].to_pylist())
+
+    shop = create_database(postgresql_logical, "CREATE TABLE tags (id int PRIMARY KEY); INSERT INTO tags VALUES (1)")
+    add_tag(77)
+    with follow_source(shop, "delta:lake/", "--yes"):
+        assert read_tags() == [1]
+    with follow_source(shop, "delta:lake/"):
+        add_tag(78)
+        run_psql(shop, "INSERT INTO tags VALUES (2)")
+        wait_for(lambda: read_tags() == [1, 2, 78])
+    refused = run_copy(shop, "delta:lake/", "--follow")
+    assert (refused.returncode, "somebody else" in refused.stderr, read_tags()) == (2, True, [1, 2, 78])
 
 
 def test_a_kept_slot_lets_the_next_call_continue(postgresql_logical: str) -> None:
