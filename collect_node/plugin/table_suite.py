@@ -18,8 +18,9 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Erasable, RoutesChanges, Sink
+from collect_node.plugin import Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.changes import CHANGE, ChangeStep
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.data import Batch, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.options import PluginUsage
@@ -40,7 +41,7 @@ class TableTarget(ABC):
     Attributes:
         sink: The class of the sink.
         roots: `FolderRoots`, if the sink writes files.
-        refuses: The features that the sink lacks. The suite checks that it refuses them before it changes a row.
+        refuses: The features that the sink lacks. The suite checks that a submit or `open` refuses them.
         column_types: The types that a user's table can have. Empty if the system has no columns.
 
     """
@@ -128,6 +129,7 @@ class SinkDriver:
     async def publish_run(self, run: SinkContext) -> None:
         """Publish a run whose only shard has finished."""
         summary = RunSummary(task=run.task, run=run.run, shards=["0"], replaces=run.replaces, key=run.key)
+        summary = replace(summary, generation=run.generation)
         async with self.connect() as sink:
             await sink.publish(summary)
 
@@ -155,13 +157,14 @@ class SinkDriver:
             return True
 
     async def upsert_user_table(self, rows: Sequence[Record], schema: Schema) -> bool:
-        """Load rows into a table of the user. Returns False if the sink has refused that, as it has declared."""
+        """Load rows into a table of the user. Returns False if the sink has declared that `open` refuses it."""
         if "user_upsert" not in self.target.refuses:
             await self.load(rows, schema=schema)
             return True
         before = (self.target.describe_table(TABLE), self.target.read_table(TABLE))
-        with _expect_error("table-taken"):
-            await self.load(rows, schema=schema)
+        async with self.connect() as sink:
+            with _expect_error("table-taken"):
+                await sink.open(self.begin_run())
         assert before == (self.target.describe_table(TABLE), self.target.read_table(TABLE)), "the table has changed"
         return False
 
@@ -341,6 +344,32 @@ async def _check_other_columns(driver: SinkDriver) -> None:
         driver.expect_rows({1: "mine", 9: "mine"}, "an upsert keeps the user's other columns", "memo")
 
 
+async def _check_repair(driver: SinkDriver) -> None:
+    if not issubclass(driver.target.sink, Repairable):
+        return
+    schema = build_schema(_KEY, id="int64", v="int64", memo="text")
+    driver.target.create_table(TABLE, schema, [{"id": key, "v": 0, "memo": "mine"} for key in (1, 9)])
+    if not await driver.upsert_user_table(_build_rows({1: 1}), _SCHEMA):
+        return
+    copy = CopyContext(task=TASK_ID, stream=TABLE, key=_KEY, mode="upsert")
+    selection = RowSelection(keys=[[1]])
+    async with driver.connect() as sink:
+        assert (await sink.describe_copy(copy)).is_shared, "the copy `is_shared`, so that no row of the user is deleted"
+        digest = digest_rows([batch async for batch in sink.read_copy(copy, selection)])
+        repair = Repair(rows=_build_batch(_build_rows({1: 2})), deleted=[], selection=selection, digest=digest)
+        await sink.repair_copy(copy, repair)
+    driver.expect_rows({1: 2, 9: 0}, "a repair rewrites its rows")
+    driver.expect_rows({1: "mine", 9: "mine"}, "a repair keeps the user's other columns", "memo")
+
+
+async def _check_upsert_then_replace(driver: SinkDriver) -> None:
+    await driver.load(_build_rows({1: 1, 2: 1}))
+    run = driver.begin_run("replace", generation=1)
+    await driver.write_shard(run, [_build_batch(_build_rows({2: 2}))])
+    await driver.publish_run(run)
+    driver.expect_rows({2: 2}, "a task that starts over replaces the rows of its earlier upserts")
+
+
 async def _check_kept_definition(driver: SinkDriver) -> None:
     if "int32" not in driver.target.column_types:
         return
@@ -375,19 +404,32 @@ async def _check_distinct_keys(driver: SinkDriver) -> None:
 
 
 async def _check_column_twin(driver: SinkDriver) -> None:
-    if not driver.target.column_types:
-        return
-    driver.target.create_table(TABLE, _SCHEMA, [])
+    await _load_twin(driver, "append", {"id": 1, "V": 2})
+
+
+async def _check_key_twin(driver: SinkDriver) -> None:
+    if "user_upsert" not in driver.target.refuses:
+        await _load_twin(driver, "upsert", {"ID": 1, "v": 2}, key=("ID",))
+
+
+async def _check_table_twin(driver: SinkDriver) -> None:
+    driver.options = {**driver.target.locate_table(TABLE.upper())}
+    await _load_twin(driver, "append", {"id": 1, "v": 2})
+
+
+async def _load_twin(driver: SinkDriver, mode: str, row: Record, **fields: Any) -> None:
+    """Load a row under a name that differs only in case from the user's. The sink must use that, or stop."""
+    driver.target.create_table(TABLE, _SCHEMA, _build_rows({9: 9}))
     definition = driver.target.describe_table(TABLE)
     try:
-        await driver.load([{"id": 1, "V": 2}], "append", build_schema(id="int64", V="int64"))
+        await driver.load([row], mode, build_schema(**dict.fromkeys(row, "int64")), **fields)
     except Permanent as error:
         if error.code != "case-twin":
             raise
-        driver.expect_rows({}, "a table that stops gets no rows")
+        driver.expect_rows({9: 9}, "a table that stops gets no rows")
     else:
-        driver.expect_rows({1: 2}, "the field V goes into the column v")
-    assert driver.target.describe_table(TABLE) == definition, "the sink must not create V beside v"
+        driver.expect_rows({1: 2, 9: 9}, "a name in another case stands for the user's table or column")
+    assert driver.target.describe_table(TABLE) == definition, "the sink must not create a column beside its twin"
 
 
 _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
@@ -403,10 +445,14 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "empty_stream": _check_empty_stream,
     "foreign_rows": _check_foreign_rows,
     "other_columns": _check_other_columns,
+    "repair": _check_repair,
+    "upsert_then_replace": _check_upsert_then_replace,
     "kept_definition": _check_kept_definition,
     "text_into_json": _check_text_into_json,
     "distinct_keys": _check_distinct_keys,
     "column_twin": _check_column_twin,
+    "key_twin": _check_key_twin,
+    "table_twin": _check_table_twin,
 }
 CASES = tuple(_CASES)
 """The names of the cases."""

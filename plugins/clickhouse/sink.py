@@ -51,7 +51,14 @@ from plugins.clickhouse.connection import INTERNAL_PREFIX, ClickHouseOptions, Co
 from plugins.clickhouse.source import describe_rows, match_keys, read_table
 from plugins.clickhouse.staging import TableStager
 from plugins.clickhouse.state import COUNTS, VERSIONS, StagedRows, State, StateStore, Transfer
-from plugins.clickhouse.tables import StagedWrite, TablePreparer, count_lasting_rows, describe_loss, find_storage
+from plugins.clickhouse.tables import (
+    StagedWrite,
+    TablePreparer,
+    count_lasting_rows,
+    describe_loss,
+    find_storage,
+    refuse_user_table,
+)
 from plugins.option_kinds import LOGIN
 
 PLACEHOLDER = "{stream}"
@@ -123,6 +130,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
         self._swaps = {}
         self._loads = {}
         self._is_mirror = context.changes and context.mode == "upsert"
+        if context.mode == "upsert" and PLACEHOLDER not in self.options.table and not self.context.site:
+            refuse_user_table(self.options.table, await find_storage(self._db, self.options.table))
         while True:
             state = await self._store.load_state()
             opened = state.opened

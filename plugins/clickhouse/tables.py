@@ -111,6 +111,13 @@ def _require_types(stored: Table, fields: Sequence[Field]) -> None:
             raise Permanent(f"{reason}; {remedy}", code="schema-changed")
 
 
+def refuse_user_table(name: str, stored: Table | None) -> None:
+    """Raise Permanent if an upsert would have to put its view in the place of a table that the user has created."""
+    if stored is not None and stored.name == name and not stored.is_made:
+        problem = f"table {name!r} was not created by an upsert, which needs a view in its place"
+        raise Permanent(f"{problem}; choose another table, drop it, or load it without a key", code="table-taken")
+
+
 @dataclasses.dataclass
 class TablePreparer:
     """Prepares the tables of one task."""
@@ -124,6 +131,8 @@ class TablePreparer:
         if self.context.site and not write.is_load:
             await self._claim_for_sites(write, stored)
             return
+        if write.layout:
+            refuse_user_table(write.name, stored)
         if stored is not None and not write.starts_over:
             self._check_structure(write, stored)
         owners = StateStore(self.db, "", write.name)

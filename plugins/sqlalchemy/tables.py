@@ -8,9 +8,11 @@ SQL has no portable way to change the type of a column. So the sink saves the ro
 """
 
 import contextlib
+import datetime as dt
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
 from typing import Any
 
 import sqlalchemy as sa
@@ -349,29 +351,55 @@ class DestinationTable:
     def _change_rows(
         self, rows: list[Record], deleted: set[int], key: list[sa.Column[Any]]
     ) -> tuple[list[Record], int]:
-        """Update and delete rows. Returns the rows that remain to be inserted, and how many were deleted.
+        """Update the rows that differ, and delete rows. Returns the rows to insert, and how many were deleted.
 
         Keys are compared here. If the database takes two different keys for one, it refuses the second row.
         """
         table = self._require_table()
         last = {tuple(row[column.key] for column in key): None if n in deleted else row for n, row in enumerate(rows)}
-        stored = set[tuple[Any, ...]]()
-        keys = [*last]
-        step = _MAX_PARAMETERS // len(key)
-        for start in range(0, len(keys), step):
-            stored |= {
-                *map(tuple, self._db.execute(sa.select(*key).where(match_keys(key, keys[start : start + step]))))
-            }
+        others = [name for name in rows[0] if name not in {column.key for column in key}]
+        stored = {*map(tuple, self._select_rows(key, [*last], ()))}
+        updates = {row_key: row for row_key, row in last.items() if row is not None and row_key in stored}
+        differing = stored - self._find_equal_rows(key, updates, others)
         names = [f"collect_key_{n}" for n in range(len(key))]
         where = [column == sa.bindparam(name, type_=column.type) for column, name in zip(key, names, strict=True)]
-        existing = [(dict(zip(names, row_key, strict=True)), row) for row_key, row in last.items() if row_key in stored]
+        existing = [
+            (dict(zip(names, row_key, strict=True)), row) for row_key, row in last.items() if row_key in differing
+        ]
         if gone := [values for values, row in existing if row is None]:
             self._db.execute(table.delete().where(*where), gone)
-        others = [name for name in rows[0] if name not in {column.key for column in key}]
         changed = [values | {name: row[name] for name in others} for values, row in existing if row is not None]
         if changed and others:
             self._db.execute(table.update().where(*where), changed)
         return [row for row_key, row in last.items() if row is not None and row_key not in stored], len(gone)
+
+    def _find_equal_rows(
+        self, key: Sequence[sa.Column[Any]], rows: Mapping[tuple[Any, ...], Record], names: Sequence[str]
+    ) -> set[tuple[Any, ...]]:
+        """Return the keys whose stored rows all have the values of `rows` in these columns."""
+        is_equal: dict[tuple[Any, ...], bool] = {}
+        try:
+            for stored in self._select_rows(key, [*rows], names):
+                if row := rows.get(row_key := tuple(stored[: len(key)])):
+                    matches = map(_is_same_value, map(row.get, names), stored[len(key) :])
+                    is_equal[row_key] = is_equal.get(row_key, True) and all(matches)
+        except (ValueError, TypeError, sa.exc.DataError):  # the driver cannot read a value, such as the date `infinity`
+            return set()
+        return {row_key for row_key in is_equal if is_equal[row_key]}
+
+    def _select_rows(
+        self, key: Sequence[sa.Column[Any]], keys: Sequence[tuple[Any, ...]], names: Sequence[str]
+    ) -> Iterator[sa.Row[Any]]:
+        """Yield the key and further columns of the rows that have these keys."""
+        query = sa.select(*key, *(self._require_table().c[name] for name in names))
+        step = _MAX_PARAMETERS // len(key)
+        for start in range(0, len(keys), step):
+            yield from self._db.execute(query.where(match_keys(key, keys[start : start + step]))).all()
+
+
+def _is_same_value(new: Any, stored: Any) -> bool:
+    """Compare here, because a collation may take "a" for "A". `repr` tells 1 from True, and 0.0 from -0.0."""
+    return bool(new == stored) if isinstance(stored, dt.datetime | Decimal) else repr(new) == repr(stored)
 
 
 def _name_site_index(table: str) -> str:

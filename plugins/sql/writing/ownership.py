@@ -162,12 +162,15 @@ class TableOwnership(SinkPart):
         await self.refresh_claims(name)
 
     async def _refuse_twin_table(self, name: str) -> None:
-        """Raise Permanent if the user has a table whose name differs only in case. The database files ignore case."""
-        if self.schemas.context.options.parsed_url.path:
-            return
+        """Raise Permanent if the user has a table whose name differs only in case.
+
+        A database file cannot have both tables, so there the table of another task counts too.
+        """
+        is_file = bool(self.schemas.context.options.parsed_url.path)
         claimed = f"SELECT 1 FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE name = {PLACEHOLDER} LIMIT 1"
         for other in await self.db.list_tables(self.schemas.schema):
-            if other != name and other.casefold() == name.casefold() and not await self.db.fetch_rows(claimed, other):
+            is_twin = other != name and other.casefold() == name.casefold()
+            if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):
                 raise build_twin_error("table", name, other)
 
     async def claim_types(self, name: str, columns: Sequence[Field]) -> None:

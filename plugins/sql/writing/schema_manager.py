@@ -342,8 +342,9 @@ class SchemaManager:
 
     def build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
         """Build the statement that creates the unique index of an upsert, if it is missing."""
-        unique = [index for index in table.indexes if index.unique]
-        if not key or table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
+        unique = [table.key, *(index.columns for index in table.indexes if index.unique)]
+        fold_case = self._db.fold_case
+        if not key or any({*map(fold_case, columns)} == {*map(fold_case, key)} for columns in unique):
             return []
         digest = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
         index = self._db.quote_name(f"collect_{digest}")

@@ -1,11 +1,14 @@
 """Runs the table suite on every built-in sink that writes tables."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
+from deltalake import DeltaTable
 
-from collect_node.plugin import Permanent, build_schema
+from collect_node.plugin import Permanent, Record, build_schema
 from collect_node.plugin.table_suite import CASES, SinkDriver, TableTarget, check_table_sink
 from tests.plugins.tables import targets
 
@@ -29,13 +32,13 @@ async def test_sink(system: str, case: str, request: pytest.FixtureRequest) -> N
     await check_table_sink(TARGETS[system](request.getfixturevalue), case)
 
 
-@pytest.mark.parametrize("system", ["postgresql", "sqlite"])
+@pytest.mark.parametrize("system", ["postgresql", "sqlite", "sqlalchemy"])
 async def test_an_equal_row_is_not_updated(system: str, request: pytest.FixtureRequest) -> None:
     target = TARGETS[system](request.getfixturevalue)
     assert isinstance(target, targets.SqlTarget)
     target.fetch_rows("CREATE TABLE items (id bigint PRIMARY KEY, v bigint, touched bigint)")
     target.fetch_rows("INSERT INTO items VALUES (1, 1, 0), (2, 1, 0)")
-    if system == "sqlite":
+    if system != "postgresql":
         action = "BEGIN UPDATE items SET touched = 1 WHERE id = NEW.id; END"
         target.fetch_rows(f"CREATE TRIGGER touch AFTER UPDATE OF v ON items {action}")
     else:
@@ -46,14 +49,43 @@ async def test_an_equal_row_is_not_updated(system: str, request: pytest.FixtureR
     assert target.fetch_rows("SELECT * FROM items ORDER BY id") == [(1, 1, 0), (2, 2, 1)]
 
 
-@pytest.mark.parametrize("system", ["postgresql", "mysql", "clickhouse"])
-async def test_a_table_gets_no_twin(system: str, request: pytest.FixtureRequest) -> None:
-    target = TARGETS[system](request.getfixturevalue)
-    target.create_table("users", build_schema(("id",), id="int64"), [])
-    driver = SinkDriver(target)
-    driver.options = {"table": "Users"}
-    with pytest.raises(Permanent, match="beside the existing table 'users'"):
-        await driver.load([{"id": 1, "v": 1}], "replace")
+async def test_sqlalchemy_updates_a_row_that_only_seems_equal_or_cannot_be_read(tmp_path: Path) -> None:
+    target = targets.SqlAlchemyTarget(tmp_path)
+    target.fetch_rows("CREATE TABLE items (id bigint PRIMARY KEY, v text COLLATE NOCASE, day date)")
+    target.fetch_rows("INSERT INTO items VALUES (1, 'a', NULL), (2, 'a', 'never')")
+    for key in (1, 2):
+        schema = build_schema(id="int64", v="text", day="date")
+        await SinkDriver(target).load([{"id": key, "v": "A", "day": None}], schema=schema, task=f"task-{key}")
+    assert target.fetch_rows("SELECT * FROM items ORDER BY id") == [(1, "A", None), (2, "A", None)]
+
+
+def create_spark_table(folder: Path, kind: pa.DataType, declaration: str) -> None:
+    column = pa.field("v", kind, metadata={"__CHAR_VARCHAR_TYPE_STRING": declaration})
+    DeltaTable.create(folder / "items", pa.schema([pa.field("id", pa.int64()), column]))
+
+
+@pytest.mark.parametrize("declaration", ["varchar(3)", "char(3)"])
+async def test_delta_refuses_a_text_that_is_too_long(tmp_path: Path, declaration: str) -> None:
+    create_spark_table(tmp_path, pa.string(), declaration)
+    driver = SinkDriver(targets.LakeTarget("delta", tmp_path))
+    rows: list[Record] = [{"id": 1, "v": "äöü"}, {"id": 2, "v": "abcd"}, {"id": 3, "v": None}]
+    for _ in range(2):
+        await driver.load(rows, "replace", build_schema(id="int64", v="text"))
+    driver.expect_rows({1: "äöü", 3: None}, "the length counts characters")
+    driver.expect_refused([2, 2], "the column keeps its length")
+
+
+async def test_delta_refuses_a_table_whose_lengths_it_cannot_check(tmp_path: Path) -> None:
+    create_spark_table(tmp_path, pa.list_(pa.string()), "array<varchar(3)>")
+    with pytest.raises(Permanent, match="its column v has a char or varchar inside"):
+        await SinkDriver(targets.LakeTarget("delta", tmp_path)).load([{"id": 1}], "append", build_schema(id="int64"))
+
+
+async def test_mongodb_names_the_remedy_for_a_key_that_is_not_unique(mongodb: str) -> None:
+    target = targets.MongoTarget(mongodb)
+    target.create_table("items", build_schema(("id",), id="int64"), [{"id": 1, "v": 0}, {"id": 2, "v": 0}])
+    with pytest.raises(Permanent, match="have the same v, or none; correct or delete them"):
+        await SinkDriver(target).load([{"id": 3, "v": 1}], key=("v",))
 
 
 @pytest.mark.parametrize("system", ["sqlite", "sqlalchemy"])
