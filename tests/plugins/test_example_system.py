@@ -2,6 +2,7 @@
 
 import importlib
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -58,6 +59,10 @@ def test_a_copy_takes_its_url_and_its_password_variable(port: int, tmp_path: Pat
     assert select_rows(tmp_path, "orders") == [(1, "tea"), (2, "jam")]
     copy_orders("id,item\n2,oil\n")
     assert select_rows(tmp_path, "orders") == [(2, "oil")]
+    copy_orders("id,item\n3,rye\n", "--full-refresh")
+    shutil.rmtree(tmp_path / "state", ignore_errors=True)
+    copy_orders("id,item\n4,egg\n", "--full-refresh")
+    assert select_rows(tmp_path, "orders") == [(4, "egg")]
 
 
 @NEEDS_BROWSER

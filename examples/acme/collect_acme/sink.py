@@ -8,7 +8,7 @@ read and the write, the server refuses, and the step begins again.
 
 import contextlib
 import json
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
 import msgspec
@@ -39,8 +39,11 @@ from collect_node.plugin import (
     Secret,
     Sink,
     SinkContext,
+    SinkHistory,
+    Verifiable,
     about,
 )
+from collect_node.plugin.data import SinkContent
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import check_url
 from collect_node.plugin.ordering import to_sort_key
@@ -62,18 +65,27 @@ class AcmeOptions(PluginOptions, kw_only=True):
 
 
 class TaskState(msgspec.Struct):
-    """`run`: the generation and id of the newest run. The fields after it are about that run."""
+    """`published`, `had_rows`: the generation and id of the last published run, and whether it left any rows.
+
+    `run`: the generation and id of the newest run. The fields after it are about that run.
+    """
 
     has_foreign_rows: bool
-    published_generation: int | None = None
+    identity: str = ""
+    published: tuple[int, str] | None = None
+    had_rows: bool = False
     run: tuple[int, str] = (0, "")
     mode: str = "append"
     is_published: bool = False
     checkpoints: dict[str, Checkpoint] = {}
 
 
-class AcmeSink(Sink[AcmeOptions]):
-    """Tables of the toy warehouse Acme."""
+class AcmeSink(Sink[AcmeOptions], Verifiable):
+    """Tables of the toy warehouse Acme.
+
+    It refuses runs of an older generation. So it must be `Verifiable`, or else a node that has lost its state could not
+    learn the generation, and could never start over.
+    """
 
     modes = frozenset({"append", "replace", "upsert"})
     typed = True
@@ -144,11 +156,13 @@ class AcmeSink(Sink[AcmeOptions]):
         async def move_rows(state: TaskState) -> list[Statement]:
             _is_newer_run((run.generation, run.run), state)
             deletes = run.replaces and (state.mode != "upsert" or self.options.on_delete == "delete")
-            replaces = (deletes or state.published_generation not in (None, run.generation)) and not state.is_published
+            starts_over = state.published is not None and state.published[0] != run.generation
+            replaces = (deletes or starts_over) and not state.is_published
             if (replaces and not run.complete) or not (await self._read_columns()).fields:
                 return []
             statements: list[Statement] = []
             if replaces:
+                state.had_rows = False
                 self._require_own_rows(state)
                 statements.append((f"DELETE FROM {self._table}", ()))
             for shard in run.shards:
@@ -157,24 +171,75 @@ class AcmeSink(Sink[AcmeOptions]):
                 (commits,) = await self._client.execute([(f"SELECT rows {staged} ORDER BY rowid", values)])
                 for (rows,) in commits:
                     statements += self._store_rows(json.loads(rows), run.key if state.mode == "upsert" else ())
+                    state.had_rows |= rows != "[]"
                 statements.append((f"DELETE {staged}", values))
             state.is_published = True
-            state.published_generation = run.generation
+            state.published = (run.generation, run.run)
             return statements
 
         await self._update_state(run.task, move_rows)
 
+    async def read_history(self, task: str) -> SinkHistory:
+        state = await self._read_state(task)
+        generation, run = state.published or (0, "")
+        return SinkHistory(identity=state.identity, generation=max(generation, 0), run=run)
+
+    async def read_content(self, task: str) -> SinkContent:
+        history = await self.read_history(task)
+        is_foreign = (await self._read_state(task)).has_foreign_rows
+        return SinkContent(history=history, has_records=await self._has_rows(), is_foreign=is_foreign)
+
+    async def write_identity(self, task: str, identity: str) -> None:
+        await self._set_fields(task, [], identity=identity)
+
+    async def take_over(self, task: str) -> None:
+        forget_others = ("DELETE FROM _collect_state WHERE target = ?", (self.options.table,))
+        published = (await self._read_state(task)).published or (-1, "")  # the rows are older than any run
+        await self._set_fields(task, [forget_others], has_foreign_rows=False, published=published)
+
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        if not (await self._read_state(task)).had_rows or await self._has_rows():
+            return ""
+        if accept:
+            await self._set_fields(task, [], had_rows=False)
+        return "" if accept else f"the table {self._table} is missing or empty"
+
+    async def verify_shards(
+        self,
+        context: SinkContext,
+        shards: Sequence[str],
+        *,
+        discard: bool,  # noqa: ARG002 -- a checkpoint and its rows are in one database, so no shard is damaged
+    ) -> Mapping[str, Position]:
+        state = await self._read_state(context.task)
+        checkpoints = state.checkpoints if state.run == (context.generation, context.run) else {}
+        return {shard: checkpoints.get(shard, Checkpoint()).position for shard in shards}
+
+    async def _set_fields(self, task: str, statements: list[Statement], **fields: object) -> None:
+        async def set_fields(state: TaskState) -> list[Statement]:
+            for name, value in fields.items():
+                setattr(state, name, value)
+            return statements
+
+        await self._update_state(task, set_fields)
+
+    async def _read_state(self, task: str) -> TaskState:
+        return (await self._read_versioned_state(task))[0]
+
+    async def _read_versioned_state(self, task: str) -> tuple[TaskState, int]:
+        query = ("SELECT task, state FROM _collect_state WHERE target = ?", (self.options.table,))
+        states = dict((await self._client.execute([*_SETUP, query]))[-1])
+        version = self._client.version
+        state = TaskState(has_foreign_rows=True)
+        if task in states:
+            state = msgspec.json.decode(states[task], type=TaskState)
+        state.has_foreign_rows = (state.has_foreign_rows or bool(states.keys() - {task})) and await self._has_rows()
+        return state, version
+
     async def _update_state(self, task: str, decide: Callable[[TaskState], Awaitable[list[Statement]]]) -> TaskState:
         """Let `decide` change the state, and store that atomically with the statements that it returns."""
         while True:
-            query = ("SELECT task, state FROM _collect_state WHERE target = ?", (self.options.table,))
-            states = dict((await self._client.execute([*_SETUP, query]))[-1])
-            version = self._client.version
-            if task in states:
-                state = msgspec.json.decode(states[task], type=TaskState)
-            else:
-                state = TaskState(has_foreign_rows=True)
-            state.has_foreign_rows = (state.has_foreign_rows or bool(states.keys() - {task})) and await self._has_rows()
+            state, version = await self._read_versioned_state(task)
             statements = await decide(state)
             values = (self.options.table, task, msgspec.json.encode(state).decode())
             store_state = ("REPLACE INTO _collect_state VALUES (?, ?, ?)", values)
