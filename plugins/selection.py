@@ -109,7 +109,7 @@ def build_record_filter(
             return RecordFilter(since.field, None, layout)
         cursor = since.value
         if ordering.get_domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
-            key = layout.read(cursor)  # an earlier version stored it in the source's form
+            key = layout.read(cursor)  # the user may have set it in the source's form
             cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
         keep = ordering.build_cursor_filter(cursor, inclusive=since.inclusive, read=layout.read, misfits=incomparable)
         return RecordFilter(since.field, keep, layout, "the cursor", incomparable, "not above the cursor", reports)

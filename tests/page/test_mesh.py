@@ -31,7 +31,7 @@ VIEWS = {
     "tasks": ("tasks?sort=name", "unusual"),
     "task": ("tasks/orders", "is expected to read"),
     "range": ("tasks/invoices", "have 2 gaps"),
-    "nodes": ("nodes", "Drain"),
+    "nodes": ("mesh", "Drain"),
     "new": ("new", "Where is the data?"),
 }
 """Name -> its address, and a text that it must show."""

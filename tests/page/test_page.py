@@ -124,12 +124,12 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
 
 @NEEDS_BROWSER
 async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: RunningNode, tab: BrowserTab) -> None:
-    await tab.visit("#/tasks/aside/errors")
+    await tab.visit("#/tasks/aside/dead-letters")
     await tab.wait_for_text("onerror=")
     for part, text in (
         ("", "Last run"),
         ("runs", "Duration"),
-        ("shards", "Timeline"),
+        ("runs", "Timeline"),
         ("log", "ended: partial"),
         ("definition", "bad.jsonl"),
     ):

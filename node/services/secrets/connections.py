@@ -70,14 +70,8 @@ Owner = Annotated[str, From(_choose_tenant)]
 SameDatabase = Annotated[bool, Param("The database has only moved, so tasks keep their cursors.")]
 
 
-class ListDependentTasks(Call[list[str]], name="connection-tasks"):
-    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use this connection."""
-
-    key: str
-
-
 class MapDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
-    """The same for several connections. Earlier versions do not answer it, so it cannot guard a removal."""
+    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use each connection."""
 
     keys: list[str]
 
@@ -269,18 +263,13 @@ class ConnectionRoutes:
         )
 
     async def _list_dependent_tasks(self, key: str) -> str:
-        answers = await self._host.ask_live_nodes(ListDependentTasks(key))
-        names = sorted({name for answer in answers.values() for name in answer or ()})
+        names = (await self._find_dependent_tasks([key]))[key]
         return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
 
     async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
         answers = [answer for answer in (await self._host.ask_live_nodes(MapDependentTasks(keys))).values() if answer]
         users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
         return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
-
-    @handles
-    async def _list_dependent_tasks_here(self, call: ListDependentTasks) -> list[str]:
-        return (await self._map_dependent_tasks_here(MapDependentTasks([call.key])))[call.key]
 
     @handles
     async def _map_dependent_tasks_here(self, call: MapDependentTasks) -> dict[str, list[str]]:

@@ -5,8 +5,8 @@ node learns of the version from the catalog, and fetches the value from a peer. 
 has the new one. Values travel only in the encrypted calls between nodes.
 
 Each node notes in `secrets/.versions/NAME` which version it has applied, and a hash of the value. It passes on only a
-value that matches this receipt. So a secret from the environment, from an earlier release, or from a file that the
-operator wrote, stays on its node.
+value that matches this receipt. So a secret from the environment, or from a file that the operator wrote,
+stays on its node.
 """
 
 import asyncio
@@ -52,14 +52,14 @@ class StoreSecret(Call[bool], name="secret-store"):
     name: str
     value: str
     hosts: list[str] | None
-    version: SecretVersion | None = None
+    version: SecretVersion
 
 
 class DeleteSecret(Call[bool], name="secret-delete"):
     """Any node -> all other nodes: delete a secret. The answer is whether the node had it."""
 
     name: str
-    version: SecretVersion | None = None
+    version: SecretVersion
 
 
 class SecretValue(msgspec.Struct, frozen=True):
@@ -239,7 +239,7 @@ class SecretDistribution:
     @handles
     async def _delete_here(self, call: DeleteSecret) -> bool:
         existed = call.name in self._host.secrets.list_names()
-        if existed or (call.version is not None and not call.version.deleted):
+        if existed or not call.version.deleted:
             self._apply_change(call.name, call.version, None)
         return existed
 
@@ -248,7 +248,7 @@ class SecretDistribution:
         return receipt is not None and receipt.version.stamp >= version.stamp
 
     def _apply_change(self, name: str, version: SecretVersion | None, value: SecretValue | None) -> None:
-        """Store or delete the value, unless a newer one is here. An earlier release sends no version."""
+        """Store or delete the value, unless a newer one is here. Without a version, the receipt stays as it is."""
         if version is not None and self._is_applied(version):
             return
         with self._guard_change(name):

@@ -130,8 +130,7 @@ _SAME_WITH_SITES = ("pause", "resume", "cancel", "delete", "patch", "replace")
 class ControlTask(Call[Task], name="control"):
     """Any node -> a replica: change one task. Answer: the task after the change; for delete, as it was before.
 
-    `action`: run, pause, resume, cancel, retry, delete, discard, discard-some, backfill, patch, replace, state, normal
-    or unusual. Earlier versions would ignore the selection of a discard, so it is a separate action, which they refuse.
+    `action`: run, pause, resume, cancel, retry, delete, discard, backfill, patch, replace, state, normal or unusual.
     """
 
     id: str
@@ -343,10 +342,10 @@ class TaskControls:
         confirmed: Confirmed = False,
     ) -> Reply[Task]:
         """Delete dead letters of a task without delivering them. By default all of them."""
-        if change.request.query.keys().isdisjoint(("cause", "ids")):
-            return await self._apply_change(change, "discard", ControlOptions(confirmed=confirmed))
-        options = ControlOptions(cause=cause, ids=ids.split(",") if ids else None, confirmed=confirmed)
-        return await self._apply_change(change, "discard-some", options)
+        selected = ids.split(",") if ids else []  # an empty selection must not stand for all
+        is_all = change.request.query.keys().isdisjoint(("cause", "ids"))
+        options = ControlOptions(cause=cause, ids=None if is_all else selected, confirmed=confirmed)
+        return await self._apply_change(change, "discard", options)
 
     @post("/v1/tasks/{id}/backfill", **_CHANGE)
     async def backfill_task(self, change: Change, body: BackfillBody) -> Reply[Task]:
@@ -477,7 +476,7 @@ class TaskChanger:
         before = reader.describe_task()
         if any(isinstance(command, ReplayLetters) for command in commands):
             _check_replay(reader, self._registry)
-        discarded = _choose_discarded_letters(reader, call) if call.action in ("discard", "discard-some") else None
+        discarded = _choose_discarded_letters(reader, call) if call.action == "discard" else None
         self._require_confirmation(reader, call.arguments, commands, sites, discarded, undelivered)
         if call.arguments.only_checks:
             return before
@@ -569,7 +568,7 @@ class TaskChanger:
         match call.action:
             case action if options.site or (reader.effective.spec.sites is not None and action not in _SAME_WITH_SITES):
                 commands = _command_sites(reader, call, run_key, self._registry, self._list_connections())
-            case action if action in ("discard", "discard-some") or (action, state) == ("cancel", "cancelled"):
+            case action if action == "discard" or (action, state) == ("cancel", "cancelled"):
                 commands = []
             case "backfill":
                 commands = _start_backfill(reader, options, run_key)
@@ -898,7 +897,7 @@ def _correct_record(stored: Any, correction: dict[str, Any]) -> Any:
 
 def _choose_discarded_letters(reader: TaskReader, call: ControlTask) -> set[str]:
     """Return the ids of the dead letters to delete. Raises Refused if a selection matches none."""
-    if call.action == "discard":
+    if call.arguments.ids is None and not call.arguments.cause:
         return merge.collect_letter_ids(reader.facts)
     cause = call.arguments.cause
     ids = set(call.arguments.ids or ())

@@ -25,7 +25,6 @@ const VIEWS = {
   tasks: ['./tasks.js', 'tasks'],
 };
 const TASK_VIEW = ['./task.js', 'task'];
-const RENAMED_PAGES = { nodes: 'mesh' };
 const MIN_REFRESH_MS = 2000;
 const MAX_REFRESH_MS = 6000;
 const PAUSE_FACTOR = 20; // a slow view is refreshed less often, so that an open page costs a node little
@@ -40,7 +39,7 @@ let latestRefresh = 0;
 const parseAddress = () => {
   const [path, query] = location.hash.replace(/^#\/?/, '').split('?');
   const [page, ref, part] = path.split('/').map(decodeURIComponent);
-  return { page: RENAMED_PAGES[page] ?? page, ref, part, query: new URLSearchParams(query) };
+  return { page, ref, part, query: new URLSearchParams(query) };
 };
 
 const readMesh = async () => {

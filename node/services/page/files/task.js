@@ -17,7 +17,6 @@ import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
 import { findDifferingTasks } from './verdict.js';
 
-const RENAMED_PARTS = { errors: 'dead-letters', shards: 'runs' };
 const ACTION_HINTS = {
   retry: 'Repeat what has failed',
   run: 'Start a new run',
@@ -34,7 +33,7 @@ export async function task({ ref, part, query, mesh, refresh }) {
   const nameNode = (id) => mesh.nodes.find((node) => node.id === id)?.name ?? id;
   const context = { task: current, query, mesh, refresh, nameNode };
   const address = `#/tasks/${encodeURIComponent(ref)}`;
-  return tabs(renderHead(current, mesh), address, RENAMED_PARTS[part] ?? part, listParts(current), context);
+  return tabs(renderHead(current, mesh), address, part, listParts(current), context);
 }
 
 function listParts({ dead_letters: letters, sites }) {
