@@ -119,7 +119,7 @@ class ChangeCollections:
         if name not in self._visible:
             await refuse_case_twin(self._database[name])
             await self._claim_for_sites(name)
-            self._visible[name] = UpsertTarget(self._database[name], self.context.task)
+            self._visible[name] = UpsertTarget(self._database[name], self.context.task, self._site)
 
     # ---- the batches
 

@@ -141,7 +141,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         with translate_mongo_errors(self.options):
             self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
-            self._upserts = UpsertTarget(self._target, context.task)
+            self._upserts = UpsertTarget(self._target, context.task, site)
             await verify.refuse_case_twin(self._target)
             if not context.changes:
                 self._validator = await validation.read_validator(self._target)

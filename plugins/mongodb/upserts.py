@@ -70,10 +70,11 @@ def select_fields(names: Sequence[str]) -> dict[str, Any]:
 
 @dataclasses.dataclass(eq=False)
 class UpsertTarget:
-    """A collection into which a task writes."""
+    """A collection into which a task writes. `site`: the task's site, if sites share the collection."""
 
     collection: Collection
     task: str
+    site: str = ""
 
     def __post_init__(self) -> None:
         self._written = {*_ADDED_FIELDS}
@@ -107,7 +108,7 @@ class UpsertTarget:
         if self._is_collated is None:
             self._is_collated = "collation" in await self.collection.options()
         if names := set[str]().union(*records) - self._written:
-            if not replaces:
+            if not (replaces or self.site):  # the fields of one site must not stop the others
                 await self.refuse_twin_fields(names)
             claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]
             await self.collection.database[FIELDS].bulk_write(claims, ordered=False)
