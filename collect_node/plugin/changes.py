@@ -7,6 +7,9 @@ Records. A record is a row after its change, with the fields `_change` ("read", 
 log omits values that did not change, the record lacks them and names their fields in `_unchanged`. If its key has
 changed too, `_previous_key` holds the key under which these values are stored.
 
+Transforms never see these fields. They get whole rows, the old ones as well as the new ones, and the node adds the
+fields again afterwards.
+
 Mirrors. A sink that `mirrors_changes` keeps one row for each key. A table is loaded aside: the batches that have a
 `ChangeStep.load` go into a hidden table, which the action "swap" puts in the place of the visible one. Other sinks get
 a history: all records in order, and a record with `_change` "truncate" or "reload" where a table starts anew. The
@@ -24,10 +27,12 @@ UNCHANGED = "_unchanged"
 PREVIOUS_KEY = "_previous_key"
 TABLE = "_table"
 SEQUENCE = "_sequence"
+OLD_ROW = "_collect_old_row"
+"""With `ChangeContext.needs_old_rows`: the row before an update or a delete, if the log has it. No sink gets it."""
 CHANGE_FIELDS = (CHANGE, CHANGED_AT, UNCHANGED, PREVIOUS_KEY)
 
 
-class ChangeStep(msgspec.Struct, frozen=True, kw_only=True):
+class ChangeStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a batch of changes means besides its records.
 
     Attributes:
@@ -36,6 +41,9 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True):
         load: The id of the hidden table that the batch is for; "" for the visible one. Tables may share an id.
         refreshes: The user has asked for this load, so it replaces the rows whatever the sink does with deleted ones.
         continues: The next batch belongs to the same commit.
+        is_page: The records were read from the table, not from the log.
+        key: With `ChangeContext.needs_old_rows`: the key of the table in the source. The schema of a history has none.
+        old_rows_remedy: With `needs_old_rows`: how to make the log hold whole old rows; "" if it does.
 
     """
 
@@ -43,6 +51,9 @@ class ChangeStep(msgspec.Struct, frozen=True, kw_only=True):
     load: str = ""
     refreshes: bool = False
     continues: bool = True
+    is_page: bool = False
+    key: tuple[str, ...] = ()
+    old_rows_remedy: str = ""
 
 
 class TableRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +88,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
             holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
         commit_seconds: The time between two commits of a history.
         interleaves_tables: The batches of a history must keep the order of the changes across tables.
+        needs_old_rows: The task has a transform or a key of its own, so records should have `OLD_ROW`.
 
     """
 
@@ -90,6 +102,7 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     admit_table: Callable[..., bool] = lambda _, **__: True
     commit_seconds: float = 1.0
     interleaves_tables: bool = True
+    needs_old_rows: bool = False
 
 
 class ChangePreview(msgspec.Struct, frozen=True, kw_only=True):

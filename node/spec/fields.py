@@ -4,6 +4,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 
 from collect_node.plugin import Transform
+from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import SpecProblems, redact_value
 from plugins.option_decoding import decode_options
@@ -25,7 +26,8 @@ def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str
     """Report the fields that a sink needs and that no record has any more."""
     for option, field in list_needed_fields(sink):
         try:
-            _trace_field(steps, field)
+            if field not in (*CHANGE_FIELDS, SEQUENCE, TABLE):  # a change gets these after the transforms
+                _trace_field(steps, field)
         except LookupError as error:
             problems.add(
                 f"{pointer}/{option}",

@@ -156,7 +156,7 @@ def choose_stream_settings(
     steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
     key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
     tables = [(registry.get_sink_traits(table), table) for table in spec.sink]
-    keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
+    keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
     if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
@@ -194,19 +194,30 @@ def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
 def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
     """Return the primary key of the source under its names after the transforms, or else why there is none."""
     declared = {field.name: field.type for field in stream.schema.fields}
-    key = [_trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
+    key = [trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
     if "" in key:
         return [], f"a transform may drop or change the column {stream.schema.key[key.index('')]!r} of its primary key"
     return key, "" if key else "it has no primary key"
 
 
-def _trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:
+def trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:
+    """Return the name of a field after the transforms; "" if they may drop it or change its values."""
     for plugin, options in steps:
         field = field and plugin.trace_key(options, stream, field, source_type)
     return field
 
 
-def _choose_sink_key(
+def list_run_fields(stream: str, steps: Sequence[_Step]) -> list[str]:
+    """List the fields whose values differ from run to run, under their names after the transforms."""
+    fields = list[str]()
+    for plugin, options in steps:
+        fields = [plugin.trace_key(options, stream, field, types.NULL) or field for field in fields]
+        names = plugin.describe_names(options)
+        fields += names.run_fields if names.stream in ("", stream) else ()
+    return fields
+
+
+def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:
     """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams]."""

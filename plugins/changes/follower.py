@@ -23,6 +23,7 @@ from collect_node.plugin import Batch, CollectContext, Columns, Field, Permanent
 from collect_node.plugin.changes import (
     CHANGE,
     CHANGED_AT,
+    OLD_ROW,
     PREVIOUS_KEY,
     SEQUENCE,
     TABLE,
@@ -201,11 +202,13 @@ class LogFollower:
                 return events, size
 
     def _add_change(self, change: Change) -> None:
-        table, schema, record = change
+        table, schema, record, old = change
         self._seen[table] += 1
         if (state := self._position.tables.get(table)) is None or self._was_delivered(table):
             return
         state.records += 1
+        if old is not None and self._task.needs_old_rows and not isinstance(record, Rejected):
+            record = {**record, OLD_ROW: old}
         for load in self._list_targets(state):
             batch = self._open.get((table, load))
             if batch is None or self._schemas[table][0] is not schema or self._is_out_of_order(batch):
@@ -275,7 +278,8 @@ class LogFollower:
     async def _complete_rows(self, batch: Batch) -> None:
         """Read the values that the log omits from the table, where the sink does not have them.
 
-        During a load, it may lack the old row of a changed key. A row that is gone is left out: a later change says so.
+        During a load, it may lack the old row of a changed key. If a row is gone, a later change says so, and a
+        mirror can do without this one.
         """
         table = self._get_table(batch)
         step = batch.change
@@ -291,7 +295,7 @@ class LogFollower:
             if row is not None:
                 record.pop(PREVIOUS_KEY, None)
                 record.update({name: row.get(name) for name in record.pop(UNCHANGED)})
-        gone = {id(record) for record in partial if UNCHANGED in record}
+        gone = {id(record) for record in partial if UNCHANGED in record and self._task.mirrors}
         batch.records = [record for record in batch.records if id(record) not in gone]
         if load := self._loads.by_table.get(table):
             load.horizon = None
@@ -489,6 +493,9 @@ class LogFollower:
         self._open.pop((table, load), None)
         refreshes = bool(load) and self._position.tables[table].refreshes
         step = ChangeStep(action=action, load=load, refreshes=refreshes)
+        if self._task.needs_old_rows:
+            remedy = self._catalog[table].old_rows_remedy if table in self._catalog else ""
+            step = replace(step, key=schema.key, old_rows_remedy=remedy)
         label = self._source.options.stream or table
         records = self._number_rows(label, records) if self._is_numbered else records
         self._batches.append(batch := Batch(label, records, None, None, schema=self._schemas[table][1], change=step))
@@ -514,6 +521,7 @@ class LogFollower:
         state.records += len(records)
         load = state.load if self._task.mirrors else ""
         batch = self._add_batch(table, load, records, page.schema)
+        batch.change = replace(batch.change or ChangeStep(), is_page=True)
         batch.bytes = page.bytes
         batch.rejected = page.rejected
 

@@ -14,11 +14,13 @@ class Change(NamedTuple):
     """A changed row. `record` has the fields of `collect_node.plugin.changes`, and `schema` only those of the table.
 
     All changes between two changes of the table's definition should have the same `schema` object.
+    `old`: the row before an update or a delete, if the log has all of it.
     """
 
     table: str
     schema: Schema
     record: Record | Rejected
+    old: Record | None = None
 
 
 class Commit(NamedTuple):
@@ -69,6 +71,7 @@ class TableInfo(NamedTuple):
         warning: What its copy will lack. Shown once for each load.
         keyless: It has no key. Its pages then come from one snapshot, while the log waits. Afterwards the log must
             leave out the transactions that this snapshot contains.
+        old_rows_remedy: How to make the log hold its whole rows before each change; "" if it does.
 
     """
 
@@ -77,6 +80,7 @@ class TableInfo(NamedTuple):
     problem: str = ""
     warning: str = ""
     keyless: bool = False
+    old_rows_remedy: str = ""
 
 
 class TablePage(NamedTuple):

@@ -29,7 +29,8 @@ class ChangeSource(LogSource[OptionsT]):
         records = [{**record, CHANGE: "read"} for record in page.records]
         schema = build_record_schema(page.schema, mirrors=context.changes.mirrors)
         label = self.options.stream or table  # type: ignore[attr-defined]  # see LogSource
-        yield Batch(label, records, None, None, schema=schema, rejected=page.rejected, change=ChangeStep())
+        step = ChangeStep(is_page=True)
+        yield Batch(label, records, None, None, schema=schema, rejected=page.rejected, change=step)
 
     async def read_rows(
         self, stream: str, selection: RowSelection, context: CollectContext

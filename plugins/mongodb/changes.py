@@ -50,6 +50,14 @@ AWAIT_MS = 10
 PAUSE_SECONDS = 0.1
 """How long the server waits for an event, and the time between two such requests while the stream is idle."""
 _INTERNAL_NAME = re.compile(r"system\.|tmp\.agg_out\.|tmp\w{5}\.(renameCollection|convertToCapped)")
+_IS_TOO_LARGE = {"$gt": [{"$add": [
+    {"$ifNull": [{"$bsonSize": f"${name}"}, 0]}
+    for name in ("fullDocument", "fullDocumentBeforeChange", "updateDescription")
+]}, 16 << 20]}  # fmt: skip
+_LIMIT_PRE_IMAGE = {
+    "$set": {"fullDocumentBeforeChange": {"$cond": [_IS_TOO_LARGE, "$$REMOVE", "$fullDocumentBeforeChange"]}}
+}
+"""Leaves the old document out of an event that would exceed the server's limit with it."""
 
 
 class MongoChangesOptions(MongoOptions, kw_only=True):
@@ -173,8 +181,13 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """An event with both a large document and its description would exceed the server's limit of 16 MiB."""
         described = {"$cond": [{"$eq": [{"$type": "$fullDocument"}, "object"]}, "$$REMOVE", "$updateDescription"]}
         watched = self._database[self.only_table] if self.only_table else self._database
+        stages: list[dict[str, Any]] = [
+            {"$unset": "updateDescription"} if self._changes.mirrors else {"$set": {"updateDescription": described}}
+        ]
+        reads_old_rows = self._changes.needs_old_rows and self._server.has_post_images
         self._stream = await watched.with_options(codec_options=RAW_OPTIONS).watch(
-            [{"$unset": "updateDescription"} if self._changes.mirrors else {"$set": {"updateDescription": described}}],
+            [*stages, _LIMIT_PRE_IMAGE] if reads_old_rows else stages,
+            full_document_before_change="whenAvailable" if reads_old_rows else None,
             full_document="whenAvailable" if self._server.has_post_images else None,
             start_after=None if token is None else decode_token(token),
             start_at_operation_time=to_timestamp(self._log["time"]) if token is None else None,
@@ -303,7 +316,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             version = bytes(entry.get("info", {}).get("uuid", b"")).hex() or None
             is_replaced = version and known.get(name) not in (None, version)
             reload = Reload(name, "it was replaced") if is_replaced else None
-            tables[name] = TableInfo(version, reload, server.explain_unfollowed(entry))
+            remedy = "" if server.stores_images(entry) else f"run {server.format_post_images(name)}"
+            tables[name] = TableInfo(version, reload, server.explain_unfollowed(entry), old_rows_remedy=remedy)
         return tables
 
     async def prepare_load(self, table: str) -> list[Any]:

@@ -171,7 +171,13 @@ class EventDecoder:
             changed_at = _EPOCH + dt.timedelta(seconds=event.seconds)
             record[CHANGE] = CHANGE_KINDS[event.operation]
             record[CHANGED_AT] = f"{changed_at.isoformat('T', 'milliseconds')}Z"
-        return Change(event.collection, _SCHEMA, (records or rejected)[0])
+        return Change(event.collection, _SCHEMA, (records or rejected)[0], self._decode_old_row(event))
+
+    def _decode_old_row(self, event: LogEvent) -> Record | None:
+        if (document := event.raw.get("fullDocumentBeforeChange")) is None:
+            return None
+        records, _ = decode_records(bytes(document.raw), self._context, self._plugin)
+        return records[0] if records else None
 
     async def _read_updated(self, updates: dict[int, LogEvent]) -> dict[int, Any]:
         """Read the documents of some updates of one collection, at the time of the last."""

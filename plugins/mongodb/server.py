@@ -100,6 +100,11 @@ def explain_unfollowed(entry: Mapping[str, Any]) -> str:
     )
 
 
+def stores_images(entry: Mapping[str, Any]) -> bool:
+    """Check whether the events of a collection have its documents from before and after each change."""
+    return bool(entry.get("options", {}).get("changeStreamPreAndPostImages", {}).get("enabled"))
+
+
 def format_post_images(name: str) -> str:
     return f"`db.runCommand({{collMod: {json.dumps(name)}, changeStreamPreAndPostImages: {{enabled: true}}}})`"
 
@@ -131,7 +136,7 @@ async def list_warnings(
             for name in entries
             if options[name].get("capped")
         ]
-    plain = [name for name in entries if not options[name].get("changeStreamPreAndPostImages", {}).get("enabled")]
+    plain = [name for name, entry in entries.items() if not stores_images(entry)]
     if plain and not changes.mirrors and info.has_post_images:
         warnings.append(
             f"no post-images are stored for {', '.join(plain)}, so an update that is read more than five minutes late "

@@ -272,7 +272,7 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         partial = self._catalog.notes.partial
         partial += [table] if has_new and table not in partial else []
         if table in partial:
-            unknown += [record for *_, record in changes if isinstance(record, dict) and PREVIOUS_KEY in record]
+            unknown += [record for _, _, record, _ in changes if isinstance(record, dict) and PREVIOUS_KEY in record]
 
     async def _decode_rows(
         self, event: Rows, key: TableName, definition: TableDefinition
@@ -391,7 +391,8 @@ class MysqlChanges(SqlChangeSource[MysqlChangesOptions]):
         self._position.warnings = others + [
             f"table {name}: {table.warning}" for name, table in tables.items() if table.warning
         ]
-        return tables
+        remedy = "" if self._server.logs_whole_rows else "run `SET GLOBAL binlog_row_image = 'FULL'`"
+        return {name: table._replace(old_rows_remedy=remedy) for name, table in tables.items()}
 
     async def prepare_load(self, table: str) -> list[Any]:
         await self.wait_until_visible()

@@ -57,22 +57,23 @@ class ChangeDecoder:
                 raise TableMismatch("the log does not identify a changed row; set binlog_row_image = FULL")
             kind = "insert"
             row = after
+            whole = before if before is not None and len(before) == width else None
             if after is not None and len(after) < width:
                 row = self._complete_row(before, after, unknown)
             if before is not None:
                 if row is not None and key and all(row[name] == before[name] for name in key):
                     kind = "update"
                 else:
-                    old = before if len(before) == width else {name: before[name] for name in key}
+                    old = whole or {name: before[name] for name in key}
                     if row is not None and UNCHANGED in row:
                         row[PREVIOUS_KEY] = {name: old[name] for name in key}
                     old[CHANGE] = "delete"
                     old[CHANGED_AT] = changed_at
-                    changes.append(Change(table, schema, old))
+                    changes.append(Change(table, schema, old, whole))
             if row is not None:
                 row[CHANGE] = kind
                 row[CHANGED_AT] = changed_at
-                changes.append(Change(table, schema, row))
+                changes.append(Change(table, schema, row, whole if kind == "update" else None))
         return changes
 
     def _complete_row(self, before: Record | None, after: Record, unknown: list[Record]) -> Record:

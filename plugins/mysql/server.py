@@ -46,6 +46,10 @@ class MysqlServer(NamedTuple):
     def identity(self) -> str:
         return self.variables.get("server_uuid") or self.variables["server_id"]
 
+    @property
+    def logs_whole_rows(self) -> bool:
+        return self.variables.get("binlog_row_image", "FULL") in ("FULL", "FULL_NODUP")
+
     def fold_name(self, name: str) -> str:
         """Return the name of a database or table in the form in which the server compares it."""
         return name if self.variables["lower_case_table_names"] == "0" else name.lower()
@@ -118,7 +122,8 @@ class MysqlServer(NamedTuple):
                 "the server has binlog_do_db or binlog_ignore_db, so it does not log a TRUNCATE or an ALTER TABLE of a "
                 "session whose default database is left out; remove these options, and restart the server"
             )
-        if (image := self.variables.get("binlog_row_image", "FULL")) not in ("FULL", "FULL_NODUP"):
+        if not self.logs_whole_rows:
+            image = self.variables["binlog_row_image"]
             risks.append(
                 f"the binary log omits values (binlog_row_image = {image}), so some are read from the tables, and may "
                 "be newer than their change; run `SET GLOBAL binlog_row_image = 'FULL'`"

@@ -173,6 +173,13 @@ class CatalogTable(msgspec.Struct, frozen=True):
         harm = "" if self.is_safe_to_publish else ", and publishing it would make UPDATE and DELETE on it fail"
         return f"{faults[0]}{harm}; {self._suggest_identity()}, or exclude the table"
 
+    def explain_old_rows(self) -> str:
+        """Return the statements that make the log hold whole old rows; "" if it does."""
+        if not (lacking := [part for part in self._list_relations() if part.identity != "full"]):
+            return ""
+        prefix = "" if self._allows_full_identity else "turn its generated columns into ordinary ones and "
+        return f"{prefix}run `{_format_identities(lacking, 'FULL')}`"
+
     def _suggest_identity(self) -> str:
         """Return the remedy for an unusable replica identity, with the statements that change the least."""
         relations = self._list_relations()
@@ -245,7 +252,8 @@ async def describe_table(db: Database, table: CatalogTable, known: Any, *, owns_
     ]
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
     warning = generated and f"its copy lacks the generated columns {generated}, which are not in the log"
-    return TableInfo(version, reload, table.find_problem(), warning, keyless=not table.key)
+    remedy = table.explain_old_rows()
+    return TableInfo(version, reload, table.find_problem(), warning, keyless=not table.key, old_rows_remedy=remedy)
 
 
 def parse_identity(version: list[Any]) -> tuple[int, list[str]]:

@@ -100,7 +100,7 @@ class RowDecoder:
             old, offset = self._decode_row(data, offset)
             old = old if self._has_old_rows else {name: old[name] for name in key}
             if kind == DELETE:
-                return (self._build_change(old, "delete", changed_at),)
+                return (self._build_change(old, "delete", changed_at, old),)
         row, _ = self._decode_row(data, offset)
         if old is None:
             return (self._build_change(row, "insert" if kind == INSERT else "update", changed_at),)
@@ -109,15 +109,15 @@ class RowDecoder:
             if omitted := [name for name in omitted if name not in old]:
                 row[UNCHANGED] = omitted
         if key and all(row[name] == old[name] for name in key):
-            return (self._build_change(row, "update", changed_at),)
+            return (self._build_change(row, "update", changed_at, old),)
         if omitted:
             row[PREVIOUS_KEY] = {name: old[name] for name in key}
-        return self._build_change(old, "delete", changed_at), self._build_change(row, "insert", changed_at)
+        return self._build_change(old, "delete", changed_at, old), self._build_change(row, "insert", changed_at)
 
-    def _build_change(self, record: Record, kind: str, changed_at: str) -> Change:
+    def _build_change(self, record: Record, kind: str, changed_at: str, old: Record | None = None) -> Change:
         record[CHANGE] = kind
         record[CHANGED_AT] = changed_at
-        return Change(self.table, self._schema, record)
+        return Change(self.table, self._schema, record, old if self._has_old_rows else None)
 
     def _decode_row(self, data: bytes, offset: int) -> tuple[Record, int]:
         """Decode the TupleData after the marker at `offset`. Also return the offset after it."""

@@ -9,6 +9,7 @@ for each set, and values are converted column by column.
 """
 
 import contextlib
+import copy
 import datetime as dt
 import functools
 import re
@@ -63,6 +64,7 @@ from plugins.transforms.operations import (
     convert_to_floats,
     list_null_texts,
 )
+from plugins.transforms.schema import remove_fields
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -202,6 +204,10 @@ class FieldsOptions(PluginOptions, kw_only=True):
             optional=self.optional,
             outputs=[*outputs, *self.compute, *self.set],
             hides=bool(self.mask or self.drop or self.keep),
+            run_fields=[
+                *(name for name, value in self.set.items() if value in _RUN_VALUES),
+                *(name for name, expression in expressions.computed.items() if expression.reads_clock),
+            ],
         )
 
     def trace_visible_field(self, name: str) -> str:
@@ -298,6 +304,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         "stream",
     })  # fmt: skip
     typed = True
+    tracks_origins = True
     operational_options = frozenset({"optional"})
     describe_names = staticmethod(FieldsOptions.describe_names)
     trace_visible_field = staticmethod(FieldsOptions.trace_visible_field)
@@ -310,9 +317,9 @@ class FieldsTransform(Transform[FieldsOptions]):
         options = self.options
         metadata = {"{load_time}": context.load_time, "{run}": context.run}
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
-        self._step = self._build_expression_step(
-            context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
-        )
+        self._now = context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
+        self._step = self._build_expression_step(options.expressions)
+        self._narrowed = functools.lru_cache(maxsize=16)(self._build_narrowed)
         self._casts = {
             name: build_converter(word, options.formats.get(name), options.null) for name, word in options.types.items()
         }
@@ -327,12 +334,12 @@ class FieldsTransform(Transform[FieldsOptions]):
         checked = self._hidden_names if options.flatten else named
         self._nested_names = [name for name in sorted(checked) if any(iter_outer_names(name, options.flatten))]
 
-    def _build_expression_step(self, now: dt.datetime) -> "ExpressionStep | None":
-        if not self.options.expressions.list_all():
+    def _build_expression_step(self, expressions: Expressions) -> "ExpressionStep | None":
+        if not expressions.list_all():
             return None
         from plugins.transforms.expressions.step import ExpressionStep
 
-        return ExpressionStep(self.options.expressions, now, self._cast_input)
+        return ExpressionStep(expressions, self._now, self._cast_input)
 
     def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
         """Apply `types` to a field that an expression reads."""
@@ -367,13 +374,35 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
-        if isinstance(batch.records, Columns) and not self.options.flatten:
+        if isinstance(batch.records, Columns) and not self.options.flatten and batch.origins is None:
             from plugins.transforms.columns import ERRORS
 
             with contextlib.suppress(*ERRORS):
                 if (changed := self._change_table(batch.records.table, batch.schema)) is not None:
                     return replace(batch, records=Columns(changed[0]), schema=changed[1])
         return self._change_records(batch)
+
+    def apply_to_keys(self, batch: Batch) -> Batch:
+        if self.options.stream not in ("", batch.stream):
+            return batch
+        given = frozenset(self.list_received_fields(batch))
+        return remove_fields(self._narrowed(given).apply(batch), self._list_unknown_fields(given))
+
+    def _list_unknown_fields(self, given: frozenset[str]) -> list[str]:
+        """List the fields of the result that do not follow from the given ones."""
+        computed = self.options.expressions.computed.items()
+        lacking = [name for name, expression in computed if not given.issuperset(expression.inputs)]
+        return [*lacking, *self.options.describe_names().run_fields]
+
+    def _build_narrowed(self, given: frozenset[str]) -> "FieldsTransform":
+        """Build a copy that does not filter, and that computes only what follows from the given fields."""
+        expressions = self.options.expressions
+        unknown = self._list_unknown_fields(given)
+        computed = {name: expression for name, expression in expressions.computed.items() if name not in unknown}
+        step = self._build_expression_step(expressions._replace(conditions=(), computed=computed))
+        narrowed = copy.copy(self)
+        narrowed._step = step  # noqa: SLF001 -- its own copy
+        return narrowed
 
     def list_received_fields(self, batch: Batch) -> list[str]:
         """Also list the fields within objects, which `flatten` and expressions reach."""
@@ -462,6 +491,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         return replace(
             batch,
             records=[record for number, record in output.items() if number not in errors],
+            origins=None if batch.origins is None else [number for number in output if number not in errors],
             rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
             schema=self._map_schema(schema, chain.from_iterable(seen)),
         )

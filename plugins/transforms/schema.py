@@ -18,9 +18,10 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from collect_node.plugin.data import TransformNames
+from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.types import NULL
 from collect_node.plugin.values import to_json_value
 
 MAX_NEW_FIELDS = 1000
@@ -57,6 +58,7 @@ class SchemaTransform(Transform[SchemaOptions]):
     """Decides what happens when the source has new fields."""
 
     typed = True
+    tracks_origins = True
     operational_options = frozenset({"new_fields", "fields", "required"})
     defining_options = frozenset({"stream"})
 
@@ -104,6 +106,10 @@ class SchemaTransform(Transform[SchemaOptions]):
         self._record_new_fields(stream, new)
         return batch
 
+    def apply_to_keys(self, batch: Batch) -> Batch:
+        lost = [name for name in list_batch_fields(batch) if not self.trace_key(self.options, batch.stream, name, NULL)]
+        return remove_fields(batch, lost)
+
     def _record_new_fields(self, stream: str, new: Sequence[str]) -> None:
         """Add to `new_fields`. Replaces the dict, because the node may still hold the old one."""
         before = self.new_fields.get(stream, [])
@@ -132,13 +138,16 @@ def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
     """Return the batch without the records that lack a required field."""
     records = []
     rejected = []
-    for record in batch.records:
+    origins = []
+    for number, record in enumerate(batch.records):
         absent = next((name for name in required if name not in record), None)
         if absent is None:
             records.append(record)
+            origins.append(number)
         else:
             rejected.append(Rejected(record, f"has no field {absent!r}", "missing-field"))
-    return msgspec.structs.replace(batch, records=records, rejected=rejected)
+    traced = None if batch.origins is None else origins
+    return msgspec.structs.replace(batch, records=records, rejected=rejected, origins=traced)
 
 
 def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:

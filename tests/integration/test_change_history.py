@@ -149,11 +149,6 @@ async def test_a_history_is_replayed_erased_and_exported(task: Replication) -> N
     tables = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (LIKE a INCLUDING ALL)"
     sink = {"plugin": "jsonl", "path": "out", "partition": ["day:month"]}
     await task.run_task(f"{tables}; ALTER TABLE a ADD day text; INSERT INTO b VALUES (1)", sink=sink, streams=rules)
-
-    async def find_alert() -> bool:
-        return "a transform removes the field _change" in str(await client.list_alerts())
-
-    await wait_until(find_alert, "the alert", 120, 0.5)
     with pytest.raises(RunFailed, match="1 dead letter"):
         await task.run_task("INSERT INTO a VALUES (1, '2024-01-01'), (2, 'never'), (3, '2024-01-02')")
     await client.wait(await client.control_task("follow", "retry", {"dead_letters": True}), check=False, timeout=120)
@@ -161,6 +156,8 @@ async def test_a_history_is_replayed_erased_and_exported(task: Replication) -> N
     await client.request("POST", "/v1/erasures?yes=true", object, json={"field": "id", "values": ["3"]})
     await client.export_records("follow", exported := task.mesh.root / "a.jsonl", stream="a")
     assert [json.loads(line)["id"] for line in exported.read_text().splitlines()] == [1, 4]
+    await client.export_records("follow", exported := task.mesh.root / "b.jsonl", stream="b")
+    assert json.loads(exported.read_text()).keys() >= {"id", "_change", "_table", "_sequence"}
 
 
 async def test_files_get_each_change_once_while_nodes_fail(postgresql_logical: str, tmp_path: Path) -> None:

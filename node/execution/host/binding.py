@@ -75,7 +75,10 @@ class StreamNames:
         self.uses += [FieldUse(SINK, option, name, is_one_of_several) for option, name in needed]
         self.uses += [FieldUse(SINK, "key", name, own is None or not own.key) for name in rule.key or ()]
         self.named.update(use.name for use in self.uses if use.step == SINK)
-        is_declared = registry.get_source(spec.source["plugin"]).declares_fields
+        source = registry.get_source(spec.source["plugin"])
+        is_declared = source.declares_fields
+        if source.captures_changes or source.compares_runs:  # these fields are always kept
+            self.uses = [use for use in self.uses if use.option != "keep" or use.name not in _MARKERS]
         self.uses = [use for use in self.uses if use.step != SINK or _is_checked_for_sink(use, is_declared=is_declared)]
         optional = {name for step in self.steps if step.names.stream in ("", stream) for name in step.names.optional}
         self.optional_masks = [use for use in self.uses if use.name in optional and use.option in ("mask", "drop")]
@@ -133,6 +136,8 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) ->
         message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
     else:
         message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
+    if use.step != SINK and use.name in _MARKERS:
+        return Permanent(f"{message} The fields of a change are added after the transforms", code="field")
     if use.option in _EXPRESSION_OPTIONS:
         message += f" If you mean a text, put it in single quotes: '{use.name}'."
     if use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
@@ -415,7 +420,7 @@ def _is_outer_name(outer: str, name: str) -> bool:
 
 
 def _is_loaded(batch: Batch) -> bool:
-    return isinstance(batch.records, Columns) or any(record.get(CHANGE) == "read" for record in batch.records[:1])
+    return batch.change is None or batch.change.is_page
 
 
 def _has_rows(batch: Batch) -> bool:

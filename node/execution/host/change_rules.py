@@ -45,12 +45,19 @@ def format_owner(task: str, created_ms: int | None) -> str:
     return f"{task} {created_ms or ''}"
 
 
+def reshapes_rows(spec: TaskSpec) -> bool:
+    """Check whether a task has a transform, or another key than that of the source."""
+    keys = [*(table.get("key") for table in spec.sink), *(rule.key for rule in spec.streams.values())]
+    return bool(streams.list_all_transforms(spec) or any(keys))
+
+
 def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> ChangeContext:
     """Tell the source what the task wants of it."""
     sinks = [registry.get_sink_traits(table) for table in spec.sink]
     mirrors = holds_mirror(spec, registry)
     flushes = mirrors and all(sink.has(Flushable) for sink in sinks)
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
+    has_key = any(table.get("key") for table in spec.sink)
     file_sinks = [table for table, sink in zip(spec.sink, sinks, strict=True) if sink.has(WritesFiles)]
     files = [locate_change_sink(spec, table, registry) for table in file_sinks]
     sends_files = any(table["plugin"] == BUFFER_SINK for table in file_sinks)  # they are written in the main mesh
@@ -60,11 +67,12 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
     def get_rules(name: str) -> TableRules:
         rule = streams.merge_stream_rules(spec, name)
         resets = (reset for pattern, reset in job.stream_resets.items() if streams.matches_stream(pattern, name))
+        keeps_values = flushes and not (has_key or rule.key)
         return TableRules(
             skip=bool(rule.skip),
             digest=streams.hash_stream_rules(spec, name, registry),
             refreshed=max(resets, default=0),
-            needs_full_rows=upserts and bool(not flushes or spec.transform or rule.transform or rule.key),
+            needs_full_rows=bool(spec.transform or rule.transform or (upserts and not keeps_values)),
         )
 
     return ChangeContext(
@@ -77,4 +85,5 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
         get_rules=get_rules,
         commit_seconds=FILE_COMMIT_SECONDS if keeps_files else ChangeContext().commit_seconds,
         interleaves_tables=spec.combine_streams if sends_files else not any(map(streams.has_placeholder, files)),
+        needs_old_rows=reshapes_rows(spec),
     )

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    Columns,
     Comparable,
     Permanent,
     Range,
@@ -20,9 +19,8 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.changes import CHANGE
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.types import INTEGER_RANGES, NULL
+from collect_node.plugin.types import INTEGER_RANGES
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.jobs.diff_subject import Subject
@@ -30,9 +28,6 @@ from node.execution.pipeline.change_transforms import create_transforms
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import require_capability
-
-_RUN_VALUES = ("{load_time}", "{run}")
-"""The values of the transform `fields` that differ from run to run."""
 
 
 class StreamRows:
@@ -61,23 +56,13 @@ class StreamRows:
         self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
         self._transforms = create_transforms(plugins)
         self.key: Sequence[str] = ()
-        self.ignored = [
-            self._trace_field(field, table_index + 1)
-            for table_index, table in enumerate(steps)
-            for field, value in table.get("set", {}).items()
-            if value in _RUN_VALUES
-        ]
+        self.ignored = streams.list_run_fields(plugins.stream or name, self._steps)
         self.seeks = False
         self.rejected = (0, "")
         self.step = ""
         self._source_step = f"source {plugins.source}"
         self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
-
-    def _trace_field(self, field: str, first_step: int) -> str:
-        for plugin, options in self._steps[first_step:]:
-            field = plugin.trace_key(options, self._name, field, NULL) or field
-        return field
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
@@ -178,8 +163,6 @@ class StreamRows:
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:
             return batch
-        if self.plugins.captures_changes and not isinstance(batch.records, Columns):
-            batch = replace(batch, records=[{**record, CHANGE: "read"} for record in batch.records])
         return await self._transforms.transform_batch(batch, letters)
 
     async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:

@@ -11,6 +11,7 @@
     empty_input        keeps an empty input from replacing rows
     rewinds            notices a source that went back
     change_transforms  the transforms of each table of a change stream
+    traced_transforms  tells which record each result was made of, and which key a row has after the transforms
 
 Within `node.execution`, it may import `host`.
 """

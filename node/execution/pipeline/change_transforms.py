@@ -1,28 +1,59 @@
 """Applies the transforms and the key of each table to the batches of a source that `captures_changes`.
 
-A history gets whatever the transforms make of its records. A mirror needs more care. A delete has only the key, so a
-filter would drop it. And a row that an update takes out of a filter must leave the mirror.
+The fields that describe a change, such as `_change`, are taken off each record and added to its results again. So a
+transform sees only rows of the table, and can neither lose nor forge the kind of a change.
+
+A change has an old row, a new row, or both. They go through the same transforms. Then:
+
+- each result of the new row is inserted or updated;
+- each result of the old row is deleted, unless a result of the new row has its key.
+
+This one rule covers a row that leaves or enters a filter, a key that changes, and a transform that multiplies rows. It
+holds for mirrors and histories alike. If the new row is rejected, the earlier results stay.
+
+A log may have only the key of an old row. That key is then mapped to the key of its results, without any filter; see
+`TracedTransforms.find_keys`. If the key of the results depends on other columns, the table is refused.
+
+Invariant: the rows of a mirror are the results of the rows of its table.
 """
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
-from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
+from collect_node.plugin.changes import (
+    CHANGE,
+    CHANGE_FIELDS,
+    OLD_ROW,
+    PREVIOUS_KEY,
+    SEQUENCE,
+    TABLE,
+    UNCHANGED,
+    ChangeStep,
+)
+from collect_node.plugin.context import SITE
+from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.types import NULL
-from collect_node.plugin.values import to_json_value
-from node.execution.host.change_rules import holds_mirror
+from node.execution.host.change_rules import holds_mirror, reshapes_rows
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import list_first_records
+from node.execution.pipeline.traced_transforms import (
+    Identity,
+    TracedRows,
+    TracedTransforms,
+    collect_identities,
+    identify_record,
+    join_schemas,
+    narrow_batch,
+    take_records,
+)
 from node.execution.pipeline.transforms import ShardTransforms
 from node.spec import streams
+from plugins.transforms.schema import remove_fields
 from state.facts import Fields
-
-_MARKER_FIELDS = frozenset({CHANGE, CHANGED_AT, TABLE, SEQUENCE})
 
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
@@ -35,143 +66,315 @@ class ChangeTransforms(ShardTransforms):
 
     def __init__(self, plugins: JobPlugins) -> None:
         super().__init__(plugins)
-        self._mirrors = holds_mirror(plugins.spec, plugins.registry)
-        self._tables: dict[str, tuple[JobPlugins, ShardTransforms]] = {}
-        self._checked: set[str] = set()
-        self.needed = bool(self.needed or plugins.spec.streams or any(table.get("key") for table in plugins.spec.sink))
+        self._tables: dict[str, TableTransforms] = {}
+        self.needed = self.needed or reshapes_rows(plugins.spec)
 
     async def open(self, stream: str = "") -> None:  # noqa: ARG002 -- each table has its own
         self._tables = {}
 
     @property
     def new_fields(self) -> Fields:
-        return {name: fields for _, steps in self._tables.values() for name, fields in steps.new_fields.items()}
+        return {name: fields for table in self._tables.values() for name, fields in table.new_fields.items()}
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
-        if all(field.name in _MARKER_FIELDS for field in batch.schema.fields) and not _has_rows(batch):
+        if not (batch.stream or batch.records):  # a checkpoint
             return batch
         if batch.stream not in self._tables:
             spec = self._plugins.spec
-            job = self._plugins.job
             steps = [*spec.transform, *streams.merge_stream_rules(spec, batch.stream).transform]
-            plugins = self._plugins.derive_plugins(
-                replace(job, spec=msgspec.json.encode(replace(spec, transform=steps)))
-            )
-            self._tables[batch.stream] = plugins, ShardTransforms(plugins)
-            await self._tables[batch.stream][1].open(batch.stream)
-        plugins, transforms = self._tables[batch.stream]
-        if not self._mirrors:
-            if plugins.spec.transform and not _is_page(batch):
-                _hide_previous_keys(plugins, batch)
-            await self._warn_about_lost_field(batch, result := transforms.apply(batch, letters))
-            return result
-        traced = _trace_key(plugins, batch)
-        if not plugins.spec.transform or _is_page(batch):
-            result = transforms.apply(batch, letters)
+            job = replace(self._plugins.job, spec=msgspec.json.encode(replace(spec, transform=steps)))
+            self._tables[batch.stream] = TableTransforms(self._plugins.derive_plugins(job), self._plugins)
+            await self._tables[batch.stream].open(batch.stream)
+        table = self._tables[batch.stream]
+        try:
+            return await table.transform_batch(batch, letters)
+        except BaseException:
+            self.step = table.step or "transform"
+            raise
+
+
+class _Change(NamedTuple):
+    """One record of the log.
+
+    Attributes:
+        marks: The fields that describe the change.
+        row: Its other fields. Those of a delete may be only the key.
+        old: The whole row before the change, if the log has it.
+
+    """
+
+    marks: Record
+    row: Record
+    old: Record | None
+
+    @property
+    def kind(self) -> str:
+        return str(self.marks[CHANGE])
+
+
+class TableTransforms(TracedTransforms):
+    """The transforms of one table. `plugins` has them in its spec, and `task` is the job that reports to the user."""
+
+    def __init__(self, plugins: JobPlugins, task: JobPlugins) -> None:
+        super().__init__(plugins)
+        self._task = task
+        self._mirrors = holds_mirror(plugins.spec, plugins.registry)
+        self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE)
+        self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
+        self._needs_key = any(table.get("mode") == "upsert" for table in plugins.spec.sink)
+        self._has_warned = False
+        self._source_key: tuple[str, ...] = ()
+        self._key: tuple[str, ...] = ()
+        """The fields that identify a result. A history may have none."""
+
+    async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+        step = batch.change or ChangeStep(is_page=True)
+        declared = tuple(field for field in batch.schema.fields if field.name not in self._reserved)
+        if not (declared or self._has_rows(batch)):
+            return batch
+        self._source_key = step.key or batch.schema.key
+        rows = replace(batch, records=[], schema=Schema(declared, batch.schema.key))
+        self._key = self._choose_key(rows)
+        if not self._steps and self._key == self._source_key:
+            result = self._pass_records(batch, letters)
+        elif step.is_page:
+            result = self._transform_page(batch, letters)
         else:
-            result = _transform_changes(transforms, batch, traced, letters)
-        key = _choose_key(plugins, batch, result.schema, traced)
-        if key != batch.schema.key and not _is_page(batch) and any(UNCHANGED in record for record in result.records):
-            _drop_previous_keys(result.records, key)
-        fields = tuple(replace(field, nullable=field.name not in key) for field in result.schema.fields)
-        return replace(result, schema=Schema(fields, key), change=batch.change)
+            result = self._transform_changes(rows, [*map(self._split_record, batch.records)], letters)
+            await self._warn_of_unknown_rows(result)
+        key = self._key if self._mirrors else ()
+        fields = [field for field in result.schema.fields if field.name not in self._reserved]
+        fields += [field for field in batch.schema.fields if field.name in self._reserved]
+        schema = Schema(tuple(replace(field, nullable=field.name not in key) for field in fields), key)
+        change = batch.change and replace(batch.change, key=(), old_rows_remedy="")
+        return replace(result, schema=schema, change=change, origins=None)
 
-    async def _warn_about_lost_field(self, given: Batch, result: Batch) -> None:
-        """Raise one alert for each table whose transforms remove `_change`. They may rename it."""
-        if given.stream in self._checked or not result.records:
-            return
-        self._checked.add(given.stream)
-        [first] = list_first_records(result.records, 1)
-        if CHANGE not in first and not any(value in ("read", "insert", "update", "delete") for value in first.values()):
-            await self._plugins.raise_alert(
-                f"table {given.stream}: a transform removes the field {CHANGE}, so a deleted row looks like any other "
-                f"in the history; keep {CHANGE} and {SEQUENCE}"
-            )
+    def _has_rows(self, batch: Batch) -> bool:
+        """Tell a batch of a table without declared fields from one that only has an action."""
+        if isinstance(batch.records, Columns):
+            return True
+        return any(record.keys() - {*self._reserved} for record in batch.records[:1])
 
+    def _choose_key(self, rows: Batch) -> tuple[str, ...]:
+        """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
+        spec = self._plugins.spec
+        fields = rows.schema.fields if self._declares_fields else ()
+        stream = Stream(name=rows.stream, schema=Schema(fields, self._source_key))
+        traced, obstacle = streams.trace_source_key(stream, self._steps)
+        if not self._needs_key:
+            return tuple(traced)
+        rule = streams.merge_stream_rules(spec, rows.stream)
+        several = self._plugins.binder.has_several_streams
+        table = next(table for table in spec.sink if table.get("mode") == "upsert")
+        key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
+        if self._mirrors and self._source_key and not key:
+            remedy = "set key to the fields that identify a row after the transforms"
+            raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
+        spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
+        return tuple(spellings.get(name.casefold(), name) for name in key if name != SITE)
 
-def _has_rows(batch: Batch) -> bool:
-    """Tell a batch of a table without declared fields from one that only has an action."""
-    return isinstance(batch.records, Columns) or any(record.keys() - _MARKER_FIELDS for record in batch.records[:1])
+    def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
+        """Bind the names of a table without transforms, and hold back its new columns."""
+        if not isinstance(batch.records, Columns):
+            for record in batch.records:
+                record.pop(OLD_ROW, None)
+        return self.apply(batch, letters)
 
+    # ---- the rows of a load
 
-def _is_page(batch: Batch) -> bool:
-    return isinstance(batch.records, Columns) or not batch.records or batch.records[0].get(CHANGE) == "read"
+    def _transform_page(self, batch: Batch, letters: DeadLetters) -> Batch:
+        """All rows of a page have the same kind, so it does not matter which result was made of which.
 
+        A dead letter that is replayed is a page of its own.
+        """
+        names = [name for name in list_batch_fields(replace(batch, schema=Schema())) if name in self._reserved]
+        marks = narrow_batch(batch, names).records
+        rows = remove_fields(batch, self._reserved)
+        result = self.apply_marked(rows, letters, lambda _: take_records(marks, [0])[0])
+        result = self._rename_reserved_fields(result)
+        count = len(result.records)
+        if count > len(rows.records):
+            self._require_distinct_keys(rows, result.records)
+        if batch.change is not None and batch.change.old_rows_remedy:
+            self._require_known_keys(rows, result.records)
+        if not names:  # as in a comparison
+            return result
+        if count != len(marks):
+            marks = take_records(marks, [index * len(marks) // count for index in range(count)])
+        return replace(result, records=_add_marks(result.records, marks))
 
-def _drop_previous_keys(records: Sequence[Record], key: Sequence[str]) -> None:
-    """Forget changes of the source's key where the mirror has another one."""
-    for record in records:
-        if not {*key} <= record.get(PREVIOUS_KEY, {}).keys():
-            record.pop(PREVIOUS_KEY, None)
+    # ---- the changes
 
+    def _split_record(self, record: Record) -> _Change:
+        row = dict(record)
+        old = row.pop(OLD_ROW, None)
+        marks = {name: row.pop(name) for name in self._reserved if name in row}
+        marks.pop(PREVIOUS_KEY, None)
+        if omitted := marks.pop(UNCHANGED, ()):  # the row was gone when these values were to be read
+            row |= dict.fromkeys(omitted)
+            marks[UNCHANGED] = [*omitted]
+        if old is not None:
+            old = {name: value for name, value in old.items() if name not in self._reserved}
+        return _Change(marks, row, old)
 
-def _hide_previous_keys(plugins: JobPlugins, batch: Batch) -> None:
-    """Remove the earlier keys if the transforms mask or drop a field of the key. They do not reach into that field."""
-    if (moved := [record for record in batch.records if PREVIOUS_KEY in record]) and _trace_key(plugins, batch) is None:
-        for record in moved:
-            del record[PREVIOUS_KEY]
-
-
-def _trace_key(plugins: JobPlugins, batch: Batch) -> dict[str, str] | None:
-    """Return the names of the source's key fields after the transforms; None if they may change their values."""
-    fields = batch.schema.index_fields()
-    names = {name: name for name in batch.schema.key}
-    for table in plugins.spec.transform:
-        plugin, options = streams.bind_transform(plugins.registry, table)
-        names = {
-            old: new and plugin.trace_key(options, batch.stream, new, fields[old].type if old in fields else NULL)
-            for old, new in names.items()
+    def _transform_changes(self, rows: Batch, changes: Sequence[_Change], letters: DeadLetters) -> Batch:
+        """`rows`: the batch without its records and without the fields that describe a change."""
+        numbers = [number for number, change in enumerate(changes) if change.kind != "delete"]
+        given = replace(rows, records=[changes[number].row for number in numbers])
+        traced = self.apply_traced(given, letters, lambda origin: changes[numbers[origin]].marks)
+        traced = traced._replace(batch=self._rename_reserved_fields(traced.batch))
+        new = _renumber_groups(traced, numbers)
+        for results in new.values():
+            if len(results) > 1:
+                self._require_distinct_keys(rows, results)
+        lacks_old_rows = any(change.old is None and change.kind != "insert" for change in changes)
+        if lacks_old_rows or (rows.change and rows.change.old_rows_remedy):
+            self._require_known_keys(given, traced.batch.records)
+        rejected = {numbers[origin] for origin in traced.rejected}
+        ending = {
+            number: change
+            for number, change in enumerate(changes)
+            if number not in rejected and self._may_delete(change, has_results=number in new)
         }
-    return names if all(names.values()) else None
+        old, old_schema = self._transform_old_rows(rows, ending)
+        records = [*self._build_records(rows.stream, changes, old, new)]
+        has_schema = traced.batch.records or traced.batch.schema.fields
+        return replace(traced.batch, records=records, schema=traced.batch.schema if has_schema else old_schema)
 
+    def _may_delete(self, change: _Change, *, has_results: bool) -> bool:
+        """Check whether the old row of a change may have results that its new row lacks."""
+        if change.kind == "update" and has_results and change.old is None:
+            return self.changes_keys  # otherwise its only result has the same key as before
+        return change.kind in ("update", "delete")
 
-def _choose_key(plugins: JobPlugins, batch: Batch, result: Schema, traced: dict[str, str] | None) -> tuple[str, ...]:
-    """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
-    own = plugins.spec.sink[0].get("key", ())
-    declared = result.index_fields().keys()
-    fits = own and ({*own} <= declared or plugins.spec.source.get("table") or not {*batch.schema.key} <= declared)
-    if key := streams.merge_stream_rules(plugins.spec, batch.stream).key or (own if fits else ()):
-        return tuple(key)
-    if traced is None:
-        raise Permanent(
-            f"table {batch.stream}: a transform may drop or change its primary key; set key to the fields that "
-            "identify a row after the transforms",
-            code="key",
-        )
-    return tuple(traced.values())
+    def _transform_old_rows(self, rows: Batch, changes: dict[int, _Change]) -> tuple[dict[int, list[Record]], Schema]:
+        """Return the results of the old rows by the numbers of their changes, and the schema of these results."""
+        whole = {number: change.old for number, change in changes.items() if change.old is not None}
+        partial = [number for number in changes if number not in whole]
+        results: dict[int, list[Record]] = {}
+        schemas = []
+        if whole:
+            traced = self.apply_traced(replace(rows, records=[*whole.values()]), DeadLetters("", secrets=set()))
+            traced = traced._replace(batch=self._rename_reserved_fields(traced.batch, reports=False))
+            results = {number: [] for number in whole} | _renumber_groups(traced, [*whole])
+            schemas.append(traced.batch.schema)
+            if self._source_key:  # the version before a rejected one may be stored
+                partial += [number for origin, number in enumerate(whole) if origin in traced.rejected]
+        if partial:
+            keys = narrow_batch(replace(rows, records=[changes[number].row for number in partial]), self._source_key)
+            traced = self.find_keys(keys, self._key)
+            schemas.append(traced.batch.schema)
+            for number, records in _renumber_groups(traced, partial).items():
+                results[number] = [record for record in records if self._is_deletable(record)]
+                if not (results[number] or number in whole or self.is_opaque):
+                    raise self._explain_unknown_keys(rows)
+        return results, join_schemas(schemas)
 
+    def _is_deletable(self, record: Record) -> bool:
+        return not self._needs_key or all(record.get(name) is not None for name in self._key)
 
-def _transform_changes(
-    transforms: ShardTransforms, batch: Batch, traced: dict[str, str] | None, letters: DeadLetters
-) -> Batch:
-    """Return the deletes of a batch followed by its rows, with only the last change of each key."""
-    key = batch.schema.key
-    records = batch.records
-    last = [*{_format_key(record, key): record for record in records}.values()] if key else records
-    deletes = [record for record in last if record.get(CHANGE) == "delete"]
-    rows = [record for record in last if record.get(CHANGE) != "delete"]
-    rejected = letters.count
-    result = transforms.apply(replace(batch, records=rows), letters)
-    is_filtered = len(result.records) + letters.count - rejected < len(rows)
-    if traced:
-        kept = {_format_key(record, [*traced.values()]) for record in result.records}
-        deletes += [record for record in rows if is_filtered and _format_key(record, key) not in kept]
-        removed = [
-            {new: record[old] for old, new in traced.items()} | {CHANGED_AT: record.get(CHANGED_AT)}
-            for record in deletes
-        ]
-    else:
-        removed = [*transforms.apply(replace(batch, records=deletes), letters).records]
-        if key and (is_filtered or len(removed) != len(deletes)):
+    def _build_records(
+        self, stream: str, changes: Sequence[_Change], old: dict[int, list[Record]], new: dict[int, list[Record]]
+    ) -> Iterator[Record]:
+        """Yield the deletes and the rows of each change. `old`, `new`: the results by the number of the change."""
+        holders: dict[Identity, Identity] = {}
+        run_fields = () if self._key or not self._mirrors else streams.list_run_fields(stream, self._steps)
+        has_unique_key = self._needs_key and bool(self._key)
+        for number, change in enumerate(changes):
+            after = new.get(number, [])
+            before = old.get(number, [])
+            gone = self._list_gone_records(before, after)
+            if has_unique_key:  # within one statement, a row may take a key before another row gives it up
+                holder = identify_record(change.row, self._source_key or [*change.row])
+                gone = [record for record in gone if holders.get(identify_record(record, self._key), holder) == holder]
+                holders |= dict.fromkeys(collect_identities(after, self._key), holder)
+            marks = {name: value for name, value in change.marks.items() if name != UNCHANGED}
+            for record in gone:
+                yield {name: record[name] for name in record if name not in run_fields} | marks | {CHANGE: "delete"}
+            if change.kind == "update" and change.old is not None and len(gone) == len(before) and number in old:
+                marks[CHANGE] = "insert"
+            for record in after:
+                yield self._omit_unknown_values(stream, record, change) | marks
+
+    def _list_gone_records(self, before: list[Record], after: list[Record]) -> list[Record]:
+        """List the results of an old row that no result of the new row replaces."""
+        if not (before and after):
+            return before
+        kept = collect_identities(after, self._key)
+        if len(kept) < len(after) or len(collect_identities(before, self._key)) < len(before):  # only in a history
+            return [record for record in before if record not in after]
+        return [record for record in before if identify_record(record, self._key) not in kept]
+
+    def _omit_unknown_values(self, stream: str, record: Record, change: _Change) -> Record:
+        if not (omitted := change.marks.get(UNCHANGED)):
+            return record
+        names = [streams.trace_key_field(stream, name, NULL, self._steps) or name for name in omitted]
+        names = [name for name in names if name in record]
+        known = {name: value for name, value in record.items() if name not in names}
+        return known | {UNCHANGED: names} if names else known
+
+    # ---- what is refused or reported
+
+    def _rename_reserved_fields(self, result: Batch, *, reports: bool = True) -> Batch:
+        """Give the prefix `_source` to the fields that a transform has named like those of a change."""
+        names = {name: f"_source{name}" for name in list_batch_fields(result) if name in self._reserved}
+        if not names:
+            return result
+        for name, new in names.items():
+            count = len(result.records) if reports else 0
+            self._task.count_changed_values(name, f"the name is reserved, so it was stored as {new}", count)
+        records = [{names.get(name, name): value for name, value in record.items()} for record in result.records]
+        fields = tuple(replace(field, name=names.get(field.name, field.name)) for field in result.schema.fields)
+        return replace(result, records=records, schema=Schema(fields, result.schema.key))
+
+    def _require_distinct_keys(self, rows: Batch, results: Sequence[Record]) -> None:
+        """Raise Permanent if multiplied rows share a key. A history can tell them apart by their whole old rows."""
+        if len(collect_identities(results, self._key)) == len(results):
+            return
+        if self._needs_key and self._key:
             raise Permanent(
-                f"table {batch.stream}: the transforms both change its key and filter its rows, so rows could not be "
-                "deleted from the mirror; leave the key as it is, or remove the filter",
+                f"table {rows.stream}: the transforms make several rows with the same {', '.join(self._key)}, of which "
+                "only one would stay; set key to the fields that identify a row after the transforms",
                 code="key",
             )
-    removed = [{**record, CHANGE: "delete"} for record in removed]
-    return replace(result, records=[*removed, *result.records] if key else [*result.records, *removed])
+        if self._source_key and rows.change and rows.change.old_rows_remedy:
+            raise self._explain_unknown_keys(rows)
+
+    def _require_known_keys(self, rows: Batch, results: Sequence[Record]) -> None:
+        """Raise Permanent unless these results could be deleted if the log had only the keys of their rows."""
+        if self._source_key and not self.verify_keys(narrow_batch(rows, self._source_key), results, self._key):
+            raise self._explain_unknown_keys(rows)
+
+    def _explain_unknown_keys(self, rows: Batch) -> Permanent:
+        remedy = (rows.change and rows.change.old_rows_remedy) or "make the log hold whole old rows"
+        several = self._task.binder.has_several_streams
+        key = f"its key {', '.join(self._key)}" if self._needs_key else "its rows after the transforms"
+        return Permanent(
+            f"table {rows.stream}: the log has only the {', '.join(self._source_key)} of a changed or deleted row, and "
+            f"{key} cannot be found from that. Keep the primary key as the key; or {remedy}, and then run "
+            f"`{self._task.format_run_command('--full-refresh', rows.stream if several else '')}`",
+            code="key",
+        )
+
+    async def _warn_of_unknown_rows(self, result: Batch) -> None:
+        """Raise one alert if a history gets a delete that does not tell its row."""
+        marks = {*self._reserved}
+        if not self._has_warned and any(record.keys() <= marks for record in result.records):
+            self._has_warned = True
+            await self._task.raise_alert(
+                f"table {result.stream}: a transform drops {', '.join(self._source_key)}, so the history cannot tell "
+                "which row a delete is for; keep these columns, or mask them with hash"
+            )
 
 
-def _format_key(record: Record, key: Sequence[str]) -> tuple[Any, ...]:
-    """Return the key of a record as texts, which a cast does not change."""
-    return tuple(str(to_json_value(record.get(name))) for name in key)
+def _renumber_groups(traced: TracedRows, numbers: Sequence[int]) -> dict[int, list[Record]]:
+    return {numbers[origin]: records for origin, records in traced.group_records().items()}
+
+
+def _add_marks(records: Sequence[Record], marks: Sequence[Record]) -> Sequence[Record]:
+    if not (isinstance(records, Columns) and isinstance(marks, Columns) and records.table.num_columns):
+        return [record | own for record, own in zip(records, marks, strict=True)]
+    table = records.table
+    for name, column in zip(marks.table.column_names, marks.table.columns, strict=True):
+        table = table.append_column(name, column)
+    return Columns(table)

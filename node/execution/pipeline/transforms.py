@@ -108,6 +108,8 @@ class ShardTransforms:
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
         result = _apply_typed(transform, batch, rejects) if transform.typed else _apply_exact(transform, batch, rejects)
+        if batch.origins is None:
+            result = msgspec.structs.replace(result, origins=None)
         if index == self._last_untyped_step and not self._plugins.has_typed_sinks:
             return convert_inferred_fields(result)
         return result

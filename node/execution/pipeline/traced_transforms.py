@@ -1,0 +1,249 @@
+"""Tells which record each result of the transforms was made of, and which key a row has after them.
+
+Both are needed to delete rows. A transform may drop a record, multiply it or change its key, and a log may hold
+nothing but the key of a deleted row.
+"""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, types
+from collect_node.plugin.values import to_json_value
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.transforms import ShardTransforms
+
+Identity = tuple[str, ...]
+Marks = Callable[[int], Record]
+"""Gives the fields that describe the change of the record with this index."""
+
+
+class TracedRows(NamedTuple):
+    """The result of the transforms. `batch` has `origins`. `rejected`: the indexes of the rejected records."""
+
+    batch: Batch
+    rejected: Collection[int]
+
+    def group_records(self) -> dict[int, list[Record]]:
+        """Return the results of each record that has any, by its index."""
+        groups: dict[int, list[Record]] = {}
+        for origin, record in zip(self.batch.origins or (), self.batch.records, strict=True):
+            groups.setdefault(origin, []).append(record)
+        return groups
+
+
+class _Rejections(DeadLetters):
+    """Collects the records that a transform refuses with `RecordError`."""
+
+    def __init__(self) -> None:
+        super().__init__("", secrets=set())
+        self.rejected: list[Rejected] = []
+
+    def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
+        self.rejected.append(Rejected(record, reason, code))
+
+
+class TracedTransforms(ShardTransforms):
+    """The transforms of one stream.
+
+    Attributes:
+        is_opaque: One of them could not tell what it makes of a key.
+        changes_keys: Such a transform was seen to change a key.
+
+    """
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        super().__init__(plugins)
+        self.is_opaque = False
+        self.changes_keys = False
+        self._has_declared_key = False
+        """No transform is opaque, and they were seen to derive the key."""
+        self._marks: Marks = lambda _: {}
+        self._rejected: set[int] = set()
+        self._declared: dict[int, Schema] = {}
+        """The index of a transform -> the schema of its latest input."""
+        self._declares_fields = plugins.registry.get_source(plugins.source).declares_fields
+
+    def apply_marked(self, batch: Batch, letters: DeadLetters, marks: Marks) -> Batch:
+        """Like `apply`, but dead letters also get their `marks`. Without `origins`, all get those of the first."""
+        self._marks = marks
+        self._rejected = set()
+        return self.apply(batch, letters)
+
+    def apply_traced(self, batch: Batch, letters: DeadLetters, marks: Marks = lambda _: {}) -> TracedRows:
+        result = self.apply_marked(_number_records(batch), letters, marks)
+        return TracedRows(result, self._rejected)
+
+    def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:  # noqa: ARG002 -- see _Rejections
+        self._declared[index] = batch.schema
+        if batch.origins is not None:
+            return self._trace_step(index, batch)
+        result, raised = self._call_step(index, batch)
+        return replace(result, rejected=[self._mark_rejected(each, 0) for each in (*raised, *result.rejected)])
+
+    def _call_step(self, index: int, batch: Batch) -> tuple[Batch, list[Rejected]]:
+        rejections = _Rejections()
+        return super()._apply_step(index, batch, rejections), rejections.rejected
+
+    def _trace_step(self, index: int, batch: Batch) -> Batch:
+        """Apply one transform. If it does not tell what became of each record, apply it to parts of the batch."""
+        count = len(batch.records)
+        origins = batch.origins or ()
+        if count > 1 and not self._transforms[index].tracks_origins:
+            return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, 1)])
+        result, raised = self._call_step(index, _number_records(batch))
+        made_of = (result.origins or ()) if count > 1 else [0] * len(result.records)
+        rejected = [*raised, *result.rejected]
+        lost = sorted({*range(count)}.difference(made_of)) if rejected and count > 1 else [0] * len(rejected)
+        if count > 1 and (raised or len(lost) != len(rejected)):
+            return _join_batches(batch, [self._trace_step(index, part) for part in _split_batch(batch, -(-count // 2))])
+        marked = [self._mark_rejected(each, origins[number]) for each, number in zip(rejected, lost, strict=True)]
+        return replace(result, origins=[origins[number] for number in made_of], rejected=marked)
+
+    def _mark_rejected(self, rejected: Rejected, origin: int) -> Rejected:
+        self._rejected.add(origin)
+        if not isinstance(rejected.raw, dict):
+            return rejected
+        return replace(rejected, raw={**rejected.raw, **self._marks(origin)})
+
+    def _map_keys(self, batch: Batch, *, probes: bool) -> TracedRows:
+        """Return what follows from records that have only some fields; see `Transform.apply_to_keys`.
+
+        `probes`: call the opaque transforms with None in the other fields. Otherwise they are taken to change nothing.
+        """
+        batch = _number_records(batch)
+        for index, transform in enumerate(self._transforms):
+            origins = batch.origins or ()
+            if (mapped := transform.apply_to_keys(_number_records(batch))) is not None:
+                batch = replace(mapped, origins=[origins[number] for number in mapped.origins or ()], rejected=())
+                continue
+            self.is_opaque = True
+            batch = self._probe_step(index, batch) if probes else batch
+        self.step = ""
+        return TracedRows(batch, ())
+
+    def _probe_step(self, index: int, batch: Batch) -> Batch:
+        declared = self._declared.get(index, Schema()) if self._declares_fields else batch.schema
+        fields = tuple(replace(field, nullable=True) for field in declared.fields)
+        nulls = dict.fromkeys(declared.index_fields())
+        padded = replace(batch, records=[nulls | record for record in batch.records], schema=Schema(fields))
+        results = []
+        for part in _split_batch(padded, 1):
+            with contextlib.suppress(Exception):  # the transform need not expect such a row
+                result, _ = self._call_step(index, _number_records(part))
+                results.append(replace(result, origins=[*(part.origins or ())] * len(result.records)))
+        return _join_batches(batch, results)
+
+    def find_keys(self, batch: Batch, key: Sequence[str]) -> TracedRows:
+        """Return the keys that rows have after the transforms, if the batch has only some of their fields.
+
+        Where the probe of an opaque transform gives nothing, the key is taken to be unchanged; see `verify_keys`.
+        """
+        unchanged = self._map_keys(batch, probes=False)
+        if not self.is_opaque:
+            return unchanged
+        probed = self._map_keys(batch, probes=True)
+        groups = ({} if self.changes_keys else unchanged.group_records()) | probed.group_records()
+        records = [_keep_key(record, key) for group in groups.values() for record in group]
+        origins = [origin for origin, group in groups.items() for _ in group]
+        schema = join_schemas([rows.batch.schema for rows in (probed, unchanged) if rows.batch.records][:1])
+        fields = tuple(field for field in schema.fields if any(field.name in record for record in records))
+        return TracedRows(replace(batch, records=records, origins=origins, schema=Schema(fields)), ())
+
+    def verify_keys(self, batch: Batch, result: Sequence[Record], key: Sequence[str]) -> bool:
+        """Check that `find_keys` gives the keys of the `result`, which was made of the whole rows of the batch."""
+        if not result or self._has_declared_key:
+            return True
+        unchanged = self._map_keys(batch, probes=False).batch.records
+        if not self.is_opaque:
+            self._has_declared_key = any({*key} <= record.keys() for record in unchanged)
+            return self._has_declared_key
+        stored = collect_identities(result, key)
+        if key and stored <= collect_identities(unchanged, key):
+            return True
+        self.changes_keys = True
+        return stored <= collect_identities(self.find_keys(batch, key).batch.records, key)
+
+
+def _keep_key(probed: Record, key: Sequence[str]) -> Record:
+    """The other fields of a probe are made up. A history may have no key, so it gets the fields that have a value."""
+    if key and {*key} <= probed.keys():
+        return {name: probed[name] for name in key}
+    return {name: value for name, value in probed.items() if value is not None}
+
+
+def identify_record(record: Record, key: Sequence[str]) -> Identity:
+    """Return the key of a record as texts, which are the same for the Python form and the JSON form of a value."""
+    return tuple(str(to_json_value(record.get(name))) for name in key)
+
+
+def collect_identities(records: Sequence[Record], key: Sequence[str]) -> set[Identity]:
+    return {identify_record(record, key) for record in select_fields(records, key)}
+
+
+def select_fields(records: Sequence[Record], names: Collection[str]) -> Sequence[Record]:
+    """Return the records with only these fields."""
+    if isinstance(records, Columns):
+        return Columns(records.table.select([name for name in records.table.column_names if name in names]))
+    return [{name: record[name] for name in names if name in record} for record in records]
+
+
+def narrow_batch(batch: Batch, names: Collection[str]) -> Batch:
+    """Return the batch with only these fields, and without a key."""
+    fields = tuple(field for field in batch.schema.fields if field.name in names)
+    return replace(batch, records=select_fields(batch.records, names), schema=Schema(fields))
+
+
+def take_records(records: Sequence[Record], indexes: Sequence[int]) -> Sequence[Record]:
+    if isinstance(records, Columns) and indexes:
+        return Columns(records.table.take(list(indexes)))
+    return [records[index] for index in indexes]
+
+
+def _number_records(batch: Batch) -> Batch:
+    return replace(batch, origins=range(len(batch.records)))
+
+
+def _split_batch(batch: Batch, size: int) -> list[Batch]:
+    records = batch.records
+    origins = batch.origins or ()
+    parts = []
+    for start in range(0, len(records), size):
+        end = start + size
+        part = Columns(records.table.slice(start, size)) if isinstance(records, Columns) else records[start:end]
+        parts.append(replace(batch, records=part, origins=origins[start:end]))
+    return parts
+
+
+def _join_batches(given: Batch, parts: Sequence[Batch]) -> Batch:
+    schemas = [part.schema for part in parts if part.records] or [part.schema for part in parts[:1]]
+    return replace(
+        given,
+        records=[record for part in parts for record in part.records],
+        origins=[origin for part in parts for origin in part.origins or ()],
+        rejected=[rejected for part in parts for rejected in part.rejected],
+        dropped=[dropped for part in parts for dropped in part.dropped],
+        schema=join_schemas(schemas),
+    )
+
+
+def join_schemas(schemas: Sequence[Schema]) -> Schema:
+    """Return the schema for the records of several batches. The sink infers a type on which they do not agree."""
+    distinct = [schema for schema, _ in itertools.groupby(schemas)]
+    if len(distinct) < 2:
+        return distinct[0] if distinct else Schema()
+    fields: dict[str, Field] = {}
+    mixed = set()
+    for field in (field for schema in distinct for field in schema.fields):
+        known = fields.get(field.name)
+        if known is None or known.type == types.NULL:
+            fields[field.name] = field
+        elif field.type not in (known.type, types.NULL):
+            mixed.add(field.name)
+    fields |= {name: Field(name, types.NULL, inferred=True) for name in mixed}
+    key = distinct[0].key if all(schema.key == distinct[0].key for schema in distinct) else ()
+    return Schema(tuple(fields.values()), key)

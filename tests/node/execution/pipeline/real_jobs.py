@@ -1,0 +1,90 @@
+"""Runs shards with the real plugins in this process, and has a transform about which the node knows nothing."""
+
+import contextlib
+import sqlite3
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schema, Transform, Type
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugins import JobPlugins, PluginHost
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.jobs.job import JobRun
+from plugins.registry import Registry
+
+FUNCTIONS: dict[str, Callable[[Record], list[Record]]] = {
+    "rebuild": lambda row: [{"id": row["id"], "twice": row["n"] * 2}] if row["n"] >= 5 else [],
+    "rename": lambda row: [{"number": row["id"], "n": row["n"]}],
+    "shift": lambda row: [{"id": row["id"] + 1, "n": row["n"]}],
+    "explode": lambda row: [{"id": row["id"], "part": part} for part in range(row["n"] % 4)],
+    "forge": lambda row: [{"id": row["id"], "n": row["n"], "_change": "delete"}],
+}
+
+
+class OpaqueTransform(Transform):
+    """Calls one of the `FUNCTIONS` on each record. It claims to keep the key, and tells nothing else."""
+
+    class Options(PluginOptions, kw_only=True):
+        function: str
+
+    typed = True
+
+    @staticmethod
+    def trace_key(_options: Any, _stream: str, field: str, _type: Type, /) -> str:
+        return field
+
+    def apply(self, batch: Batch) -> Batch:
+        records = []
+        for record in batch.records:
+            try:
+                records += FUNCTIONS[self.options.function](record)
+            except (KeyError, TypeError) as error:
+                raise RecordError(record, repr(error)) from None
+        return msgspec.structs.replace(batch, records=records, schema=Schema())
+
+
+def query_sqlite(file: Path, query: str) -> list[tuple[Any, ...]]:
+    with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
+        return db.execute(query).fetchall()
+
+
+def use_function(name: str) -> dict[str, str]:
+    return {"plugin": "opaque", "function": name}
+
+
+def use_fields(**options: Any) -> dict[str, Any]:
+    return {"plugin": "fields", **options}
+
+
+class RealTask:
+    """A task with one shard. `folder` is the root of its files."""
+
+    def __init__(self, folder: Path, **spec: Any) -> None:
+        registry = Registry.from_entry_points()
+        registry.add("transform", "opaque", OpaqueTransform)
+        self._spec = msgspec.json.encode(msgspec.convert(spec, TaskSpec))
+        self._name = uuid.uuid5(uuid.NAMESPACE_URL, str(folder)).hex
+        self._host = PluginHost(
+            registry=registry,
+            roots=FolderRoots({"default": folder}),
+            secrets=Secrets(None, {}),
+            metrics=PluginCounters().get_metrics,
+            log=lambda *_, **__: None,
+        )
+
+    async def run_shard(self, **fields: Any) -> JobReport:
+        """Continue the shard where its sink is, until the source has no more."""
+        key = JobKey(self._name, "run", "shard", "0")
+        job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), mode="incremental", **fields)
+        reports: list[JobReport] = []
+        await JobRun(JobPlugins(job, self._host), self._host, reports.append).run()
+        return msgspec.structs.replace(
+            reports[-1], letters=tuple(letter for report in reports for letter in report.letters)
+        )
