@@ -53,7 +53,7 @@ CASES = {
     "computed": Case(
         build_rules(use_fields(where="n >= 5", compute={"ref": "id * 2", "id": "id + n"}), key=["ref"]),
         "ref, id",
-        "SELECT id * 2, id + n FROM {} WHERE n >= 5",
+        "SELECT id * 2 AS ref, id + n AS total FROM {} WHERE n >= 5",
     ),
     "rebuilt": Case(build_rules(use_function("rebuild")), "id, twice", "SELECT id, n * 2 FROM {} WHERE n >= 5"),
     "renamed": Case(build_rules(use_function("rename"), key=["number"]), "number, n", "SELECT id, n FROM {}"),
