@@ -103,6 +103,14 @@ def from_arrow_schema(schema: pa.Schema) -> Schema:
     return Schema(tuple(Field(field.name, from_arrow_type(field.type), field.nullable) for field in schema))
 
 
+def serialize_table(table: pa.Table) -> memoryview:
+    """Return a table as an Arrow IPC stream."""
+    buffer = pa.BufferOutputStream()
+    with pa.ipc.new_stream(buffer, table.schema) as writer:
+        writer.write_table(table)
+    return memoryview(buffer.getvalue())
+
+
 def list_json_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
     """Return the values of a column in their JSON form."""
     return [value for chunk in _list_chunks(column) for value in ColumnConverter().convert_column(chunk)]

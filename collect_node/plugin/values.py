@@ -377,23 +377,28 @@ _CONVERTERS: dict[str, Callable[[Type, Any], Any]] = {
 
 
 def infer_type(values: Sequence[Any]) -> Type:
-    """Infer the type of a field from the classes of its values. Text stays text, whatever it spells.
-
-    If the values are of several kinds, the commonest kind decides unless it is text, or the others are more than one
-    value and more than 1 % of all. Then the type is text, or json if there are lists or objects.
-    """
+    """Infer the type of a field from the classes of its values. Text stays text, whatever it spells."""
     groups: dict[Type, list[Any]] = {}
     for value in values:
         if value is not None:
             groups.setdefault(_classify_value(value), []).append(value)
     if not groups:
         return types.NULL
-    counts = Counter({kind: len(group) for kind, group in groups.items()})
+    chosen = choose_commonest_type(Counter({kind: len(group) for kind, group in groups.items()}))
+    return _infer_number_type(groups[chosen]) if chosen == types.DECIMAL else chosen
+
+
+def choose_commonest_type(counts: Counter[Type]) -> Type:
+    """Choose the type of a field from the number of its values of each kind.
+
+    The commonest kind decides unless it is text, or the others are more than one value and more than 1 % of all. Then
+    the type is text, or json if there are lists or objects.
+    """
     [(commonest, count)] = counts.most_common(1)
     others = counts.total() - count
     if others and (commonest == types.TEXT or others >= count or others > max(1, count // 100)):
-        return types.JSON if types.JSON in groups else types.TEXT
-    return _infer_number_type(groups[commonest]) if commonest == types.DECIMAL else commonest
+        return types.JSON if types.JSON in counts else types.TEXT
+    return commonest
 
 
 def _classify_value(value: Any) -> Type:
@@ -417,6 +422,11 @@ def _infer_number_type(numbers: Sequence[Any]) -> Type:
     finite = [Decimal(_to_number(number)) for number in numbers if not is_special_number(number)]
     scale = max([0, *(-int(number.as_tuple().exponent) for number in finite)])
     digits = max([1, *(number.adjusted() + 1 for number in finite)]) + scale
+    return choose_decimal_type(digits, scale)
+
+
+def choose_decimal_type(digits: int, scale: int) -> Type:
+    """Choose the type for numbers that need this many digits, with room for larger ones."""
     roomy = max(digits, min(scale + 19, MAX_INFERRED_DIGITS))  # any int64 fits before the point
     return Type("decimal", roomy, scale) if digits <= MAX_INFERRED_DIGITS else types.DECIMAL
 

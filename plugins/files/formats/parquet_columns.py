@@ -7,12 +7,13 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 """
 
 import contextlib
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.values import convert_value
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
@@ -31,6 +32,15 @@ class StoredColumns(NamedTuple):
     large: frozenset[str] = frozenset()
 
 
+def check_type_names(named: Mapping[str, str]) -> None:
+    """Raise InvalidOption if the option `types` has a word that is not a type."""
+    for name, text in named.items():
+        try:
+            types.parse_type(text)
+        except ValueError:
+            raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
+
+
 def parse_columns(columns: Sequence[str]) -> StoredColumns:
     """Parse the columns of a commit record. Each is a type and a name, with a tab in between."""
     words = {name: word for word, _, name in (column.partition("\t") for column in columns)}
@@ -47,6 +57,16 @@ def format_columns(fields: Iterable[Field], large: Collection[str]) -> list[str]
         f"{_LARGE if field.name in large and field.type == types.INT64 else field.type}\t{field.name}"
         for field in fields
     ]
+
+
+def choose_field(field: Field, large: Collection[str]) -> Field:
+    """Return the column for a field. All columns count as inferred, since the files do not say which are.
+
+    `large`: see `StoredColumns`.
+    """
+    if field.inferred and field.type == types.FLOAT64 and field.name in large:
+        return replace(field, type=types.INT64)
+    return Field(field.name, choose_type(field.type), inferred=True)
 
 
 def choose_type(source: Type) -> Type:

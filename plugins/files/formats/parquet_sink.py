@@ -25,7 +25,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.options import about
 from plugins.files.formats import parquet_columns
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
@@ -49,11 +49,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name, text in self.types.items():
-            try:
-                types.parse_type(text)
-            except ValueError:
-                raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
+        parquet_columns.check_type_names(self.types)
 
 
 class ParquetPart(PartWriter):
@@ -131,35 +127,10 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         self._evolution = SchemaEvolution(
             self.context,
             stored,
-            choose_field=self._choose_field,
+            choose_field=lambda field: parquet_columns.choose_field(field, self._large_integers),
             on_special=check_special_value,
             overrides=self._overrides,
         )
-
-    def _choose_field(self, field: Field) -> Field:
-        """Return the column for a field. All columns count as inferred, since the files do not say which are."""
-        if field.inferred and field.type == types.FLOAT64 and field.name in self._large_integers:
-            return replace(field, type=types.INT64)
-        return Field(field.name, parquet_columns.choose_type(field.type), inferred=True)
-
-    def _size_decimals(self, batch: Batch) -> Batch:
-        """Give the decimals without a precision the one that their values need."""
-        from plugins.files.formats.parquet_tables import fits_decimal
-
-        fields = list(batch.schema.fields)
-        records = batch.records
-        for index, field in enumerate(fields):
-            if field.name in self._overrides or not parquet_columns.has_unsized_decimal(field.type):
-                continue
-            column = self._evolution.schema.index_fields().get(field.name, Field("", types.NULL)).type
-            if not isinstance(records, Columns):
-                values = [record.get(field.name) for record in records]
-            elif field.name not in records.table.column_names or fits_decimal(records.table[field.name], column):
-                values = []
-            else:
-                values = records.list_values(field.name)
-            fields[index] = Field(field.name, parquet_columns.size_decimals(field.type, column, values))
-        return replace(batch, schema=replace(batch.schema, fields=tuple(fields)))
 
     def _update_columns(self) -> None:
         from collect_node.plugin import arrow
@@ -199,13 +170,9 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     def _build_table(self, batch: Batch) -> "pa.Table":
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
-        from plugins.files.formats.parquet_tables import build_table, find_large_integers
+        from plugins.files.formats.parquet_tables import convert_to_table, find_large_integers
 
-        batch = self._size_decimals(batch)
-        evolution = self._evolution
-        if (table := evolution.cast_table(batch)) is None:
-            columns = evolution.convert_batch(batch).items()
-            table = build_table(batch.records, [(evolution.get_column(name), values) for name, values in columns])
+        table = convert_to_table(batch, self._evolution, self._overrides)
         self._large_integers = self._large_integers.union(find_large_integers(table))
         self._update_columns()
         if batch.records and not self.columns:

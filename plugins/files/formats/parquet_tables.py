@@ -2,17 +2,32 @@
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import IO, Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 
-from collect_node.plugin import Erasure, Field, Record, RecordError, RecordsRefused, Type, arrow, types
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Erasure,
+    Field,
+    Record,
+    RecordError,
+    RecordsRefused,
+    Schema,
+    Type,
+    arrow,
+    types,
+)
 from collect_node.plugin.arrow_values import INFINITE_TIMES
 from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, RowSelection
+from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.values import build_converter
+from plugins.files.formats import parquet_columns
 from plugins.files.formats.parquet_columns import build_conflict_error
 
 ROW_GROUP_BYTES = 8 << 20
@@ -89,6 +104,36 @@ def write_tables(write: Callable[[bytes], Any], schema: pa.Schema) -> Iterator[T
         writer.close()
     finally:
         writer.discard()
+
+
+def convert_to_table(batch: Batch, evolution: SchemaEvolution, overrides: Container[str]) -> pa.Table:
+    """Return the records of a batch in the types of their columns. Raises RecordsRefused or Permanent.
+
+    `overrides`: the columns whose type the task names.
+    """
+    batch = _size_decimals(batch, evolution.schema, overrides)
+    if (table := evolution.cast_table(batch)) is not None:
+        return table
+    columns = evolution.convert_batch(batch).items()
+    return build_table(batch.records, [(evolution.get_column(name), values) for name, values in columns])
+
+
+def _size_decimals(batch: Batch, stored: Schema, overrides: Container[str]) -> Batch:
+    """Give the decimals without a precision the one that their values need."""
+    fields = list(batch.schema.fields)
+    records = batch.records
+    for index, field in enumerate(fields):
+        if field.name in overrides or not parquet_columns.has_unsized_decimal(field.type):
+            continue
+        column = stored.index_fields().get(field.name, Field("", types.NULL)).type
+        if not isinstance(records, Columns):
+            values = [record.get(field.name) for record in records]
+        elif field.name not in records.table.column_names or fits_decimal(records.table[field.name], column):
+            values = []
+        else:
+            values = records.list_values(field.name)
+        fields[index] = Field(field.name, parquet_columns.size_decimals(field.type, column, values))
+    return replace(batch, schema=replace(batch.schema, fields=tuple(fields)))
 
 
 def build_table(records: Sequence[Record], columns: Sequence[tuple[Field, list[Any]]]) -> pa.Table:
