@@ -32,7 +32,7 @@ help:
 	@echo "make check     check style, types, import rules and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, MongoDB, MySQL 8, PostgreSQL 18 and SeaweedFS for make test-all (needs micromamba)"
+	@echo "make servers   install ClickHouse, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -59,7 +59,7 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-frames/ready
 
 .node-servers/ready: Makefile
 	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3
@@ -162,9 +162,11 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster
 .venv-clickhouse/ready: TOOL = chdb-core~=26.11
-.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready:
+# Not in $(VENV): pyarrow imports pandas if it is there, which slows each process and hides a missing dependency.
+.venv-frames/ready: TOOL = pandas~=3.0 polars~=2.0 ipykernel~=7.0
+.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-frames/ready:
 	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check '$(TOOL)'
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $(TOOL)
 	@touch $@
 
 orchestrators: $(VENV)/ready .venv-airflow/ready .venv-dagster/ready

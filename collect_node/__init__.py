@@ -1,6 +1,6 @@
 """The public package of collect-node. Everything in it is documented and stable; the other packages are internal.
 
-    from collect_node import copy                 # copy data, without a node
+    from collect_node import copy, read           # copy or read data, without a node
     from collect_node import Client, AsyncClient  # submit, run and control tasks on a mesh
     from collect_node.schema.tasks import Task    # the data that the API takes and returns
     from collect_node.plugin import Source, Sink  # write a plugin
@@ -12,6 +12,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 __all__ = [
+    "ArrowStream",
     "AsyncClient",
     "Client",
     "ClientError",
@@ -26,12 +27,14 @@ __all__ = [
     "Unreachable",
     "WaitTimeout",
     "copy",
+    "read",
 ]
 
 if TYPE_CHECKING:
+    from collect_node.client.arrow_stream import ArrowStream
     from collect_node.client.blocking import Client
     from collect_node.client.client import AsyncClient
-    from collect_node.client.copying import copy
+    from collect_node.client.copying import copy, read
     from collect_node.client.errors import (
         ClientError,
         CopyFailed,
@@ -51,7 +54,9 @@ else:
         "Client": "client.blocking",
         "RunResult": "schema.results",
         "CopyResult": "schema.copy",
+        "ArrowStream": "client.arrow_stream",
         "copy": "client.copying",
+        "read": "client.copying",
     }
 
     def __getattr__(name: str) -> object:

@@ -34,7 +34,7 @@ from node.core.quorum.quorum import LeaseConfig
 from node.execution.host.programs import list_programs
 from node.execution.host.roots import build_roots
 from node.execution.host.secrets import Secrets
-from node.execution.workers.runner import Runner
+from node.execution.workers.runner import INSTALLED_PLUGINS, Runner
 from node.files import CannotStart, DataDirectory
 from node.membership.bootstrap import JoinOptions, StartDecision, decide_startup
 from node.membership.join_client import enroll_with_token
@@ -91,6 +91,8 @@ NO_ROOT_WARNING = (
 
 class NodeApp:
     """`join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities."""
+
+    worker_registry = INSTALLED_PLUGINS
 
     def __init__(
         self,
@@ -201,6 +203,7 @@ class NodeApp:
             worker_memory=self.config.resources.worker_memory,
             programs=list_programs(self.config).rules,
             ask=self.driver.rpc.call_local,
+            worker_registry=self.worker_registry,
         )
         await runner.start()
         stack.push_async_callback(runner.close)

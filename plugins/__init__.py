@@ -1,6 +1,7 @@
 """The built-in plugins: sources read records, transforms change them, and sinks store them.
 
     bridges/     sources and sinks that run other programs: Singer, Airbyte, JSON lines
+    caller/      the source and the sink for the data of a Python program, only in `collect copy`
     changes/     change data capture: what the sources for the logs of all databases share
     clickhouse/  a source and a sink for ClickHouse
     diff/        compares the rows of a source with their copy in a sink, and repairs them

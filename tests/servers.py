@@ -17,6 +17,7 @@ import os
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
@@ -76,6 +77,13 @@ def find_program(name: str, *folders: str) -> str:
     assert not _quick_test, f"{_quick_test[0]} needs the program {name}: add @pytest.mark.slow"
     path = next(filter(None, (shutil.which(name, path=str(folder)) for folder in (own, *folders))), None)
     return path or shutil.which(name) or pytest.skip(f"the program {name} is not installed")
+
+
+def find_frame_packages() -> Path:
+    """The folder with pandas, Polars and Jupyter, to add to the path of a process. Skips the test if there is none."""
+    assert not _quick_test, f"{_quick_test[0]} needs pandas: add @pytest.mark.slow"
+    folders = (ROOT / ".venv-frames").glob(f"lib/python3.{sys.version_info.minor}/site-packages")
+    return next(folders, None) or pytest.skip("pandas, Polars and Jupyter are not installed: run `make servers`")
 
 
 @contextlib.contextmanager

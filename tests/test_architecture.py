@@ -307,7 +307,7 @@ def walk_product() -> Iterator[tuple[Path, ast.AST]]:
 
 def test_functions_of_a_module_are_named_with_a_verb_and_an_object() -> None:
     """A method may be one verb, because its class is the object. Decorators and annotations read better short."""
-    allowed = {"main", "copy", "about", "handles"}
+    allowed = {"main", "copy", "read", "about", "handles"}
     wrong = [
         f"{format_path(path)}: {function.name}"
         for path, module in walk_product()

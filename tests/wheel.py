@@ -30,7 +30,7 @@ async def main():
 
 assert importlib.util.find_spec("node") is None
 for module in pkgutil.walk_packages(collect_node.__path__, "collect_node."):
-    if not module.name.startswith("collect_node.plugin.arrow"):  # these two need the extra `arrow`
+    if not module.name.endswith((".arrow", ".arrow_values", ".frames")):  # these need the extra `arrow`
         importlib.import_module(module.name)
 asyncio.run(main())
 print(collect_node.Client(sys.argv[1]).wait(next(collect_node.Client(sys.argv[1]).iter_tasks())).records)

@@ -1,28 +1,41 @@
-"""Runs `collect copy` in a child process, which keeps its workers, signals and libraries out of the caller's."""
+"""`copy` and `read`: turns their arguments into a call of `collect copy`, and its result into an exception."""
 
 import contextlib
+import functools
+import importlib.util
 import logging
 import os
-import shutil
-import signal
-import subprocess
-import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
-from typing import Any, Literal
+from collections.abc import AsyncIterable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
-from collect_node.client.errors import CopyFailed, InvalidInput, NotInstalled
+from collect_node.client.child import Address, CopyProcess, find_command
+from collect_node.client.errors import CopyFailed, InvalidInput
 from collect_node.client.functions import serve_functions
+from collect_node.client.sending import check_data, send_data
 from collect_node.client.task_files import convert_object
-from collect_node.schema.copy import ARGUMENTS_FROM_STDIN, STOP_TIMEOUT, CopyFailure, CopyResult
+from collect_node.schema.copy import CopyResult
 
-Address = str | os.PathLike[str]
+if TYPE_CHECKING:
+    from collect_node.client.arrow_stream import ArrowStream
+
+
+class ExportsArrowStream(Protocol):
+    """An object with the Arrow stream interface, such as a DataFrame, a pyarrow table or a relation of DuckDB."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None, /) -> object: ...
+
+
+Data = Iterable[Any] | AsyncIterable[Any] | ExportsArrowStream
+Transforms = Callable[[Any], Any] | str | Sequence[Callable[[Any], Any] | str]
+SourceFormat = Literal["csv", "jsonl", "json", "parquet", "lines", "sqlite", "duckdb"]
+Options = dict[str, Address | Iterable[str] | bool | None]
+"""The options of the command by name. True stands for a flag."""
 
 
 def copy(
-    source: Address,
+    source: Address | Data,
     sink: Address | None = None,
     *,
     table: str | Iterable[str] = (),
@@ -33,10 +46,10 @@ def copy(
     sink_table: str | None = None,
     incremental: str | None = None,
     key: str | Iterable[str] = (),
-    transform: Callable[[Any], Any] | str | Sequence[Callable[[Any], Any] | str] = (),
+    transform: Transforms = (),
     limit: int | None = None,
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
-    source_format: Literal["csv", "jsonl", "json", "parquet", "lines", "sqlite", "duckdb"] | None = None,
+    source_format: SourceFormat | None = None,
     set: Mapping[str, Any] | None = None,  # noqa: A002 -- as above
     follow: bool = False,
     keep_slot: bool = False,
@@ -50,22 +63,28 @@ def copy(
     progress: bool = False,
     executable: Address | None = None,
 ) -> CopyResult:
-    """Copy files, tables or an API to a file, a folder or a database, as `collect copy` does. It needs no node.
+    """Copy files, tables, an API or Python data to a file, a folder or a database, as `collect copy` does.
 
         result = copy("postgresql://me@localhost/shop", "lake/", table=["orders"], incremental="updated_at")
+        result = copy(frame, "shop.db", sink_table="orders")
 
-    If the call is interrupted, the copy stops, and the same call continues it. Nothing is asked on the terminal.
+    Python data is read once, in this thread, into a temporary file. If that raises an exception, you get the same
+    exception, and the sink is unchanged. If any other copy is interrupted, the same call continues it.
+
+    It needs no node, and asks nothing on the terminal.
     Warnings are in the result, and are also logged to the logger `collect_node`.
 
     Args:
-        source: A path, a URL or the name of a connection. Without `sink`, the path of a task file.
+        source: A path, a URL or the name of a connection. Without `sink`, the path of a task file. Or data: an
+            iterable or asynchronous iterable of dicts, a DataFrame of pandas or Polars, or an object with the Arrow
+            stream interface. An iterable may also yield lists of dicts, or DataFrames.
         sink: A file, a folder, a URL or the name of a connection.
         table: The tables to copy, with wildcards. By default all.
         schema: The schema of the source's tables.
         query: Copy the result of this SELECT.
         where: Copy only the rows that meet this SQL condition, or all of these.
         compute: The columns to add or replace, each with its SQL expression: `{"total": "price * qty"}`.
-        sink_table: The name of the table or subfolder in the sink.
+        sink_table: The name of the table or subfolder in the sink. Required to copy data into a database.
         incremental: A column that grows. The next call copies only newer rows.
         key: The columns by which a database sink updates its rows.
         transform: A function that gets each row as a dict, and returns a dict, several, or None to drop the row. If its
@@ -90,30 +109,126 @@ def copy(
     Raises:
         CopyFailed: The copy failed, timed out, or rejected some rows.
         NotInstalled: Only the package `collect-node-client` is installed.
-        InvalidInput: An address is `-`, or a value of `set` cannot be written as JSON.
+        InvalidInput: An address is `-`, a value of `set` cannot be written as JSON, the data has a value that cannot be
+            stored, or it is an iterator that has been read before.
 
     """
-    options: dict[str, Address | Iterable[str] | None] = {
+    options: Options = {
         "table": table, "schema": schema, "query": query, "sink-table": sink_table, "incremental": incremental,
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
-        "where": where, "compute": [f'"{name}" = {sql}' for name, sql in (compute or {}).items()],
-        "limit": None if limit is None else str(limit),
+        "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
+        "keep-slot": keep_slot,
     }  # fmt: skip
-    words = ["copy", *(_format_address(address) for address in (source, sink) if address is not None), "--output=json"]
+    sinks = [] if sink is None else [_format_address(sink)]
+    with contextlib.ExitStack() as stack:
+        options |= _build_row_options(stack, where=where, compute=compute, transform=transform, limit=limit)
+        start = functools.partial(_start_child, stack, executable, timeout=timeout, progress=progress)
+        if isinstance(source, str | os.PathLike):
+            words = _build_words([_format_address(source), *sinks], options)
+            child = start()
+            child.send_arguments(words)
+            return _report_result(child.wait("the same call continues the copy"), check=check)
+        check_data(source, sink)
+        is_unfiltered = not (where or compute or transform or incremental or set)
+        child = start()
+        child.send_arguments(_build_words([child.address, *sinks], options))
+        return _report_result(send_data(child, source, limit=limit if is_unfiltered else None), check=check)
+
+
+def read(
+    source: Address,
+    *,
+    table: str | None = None,
+    schema: str | None = None,
+    query: str | None = None,
+    where: str | Iterable[str] = (),
+    compute: Mapping[str, str] | None = None,
+    transform: Transforms = (),
+    limit: int | None = None,
+    source_format: SourceFormat | None = None,
+    set: Mapping[str, Any] | None = None,  # noqa: A002 -- as in `copy`
+    timeout: float | None = None,
+    check: bool = True,
+    progress: bool = False,
+    executable: Address | None = None,
+) -> "ArrowStream":
+    """Read a file, a table or an API as an Arrow stream, which pandas, Polars and DuckDB accept.
+
+        frame = read("postgresql://me@localhost/shop", table="orders").read_pandas()
+
+    It returns as soon as the types of the columns are known. If they depend on the values, as in a CSV file, the whole
+    source is first read into temporary files. The arguments that are not listed are those of `copy`.
+
+    Args:
+        table: The table to read, if the source has several.
+        timeout: Stop if the stream has not been read to its end after this many seconds.
+        check: With False, rejected rows are only logged and counted in `result`. A failure always raises.
+
+    Raises:
+        CopyFailed: The source cannot be read. The stream raises it too, instead of ending, if the source fails later
+            or if rows were rejected.
+        NotInstalled: Only the package `collect-node-client` is installed.
+        InvalidInput: An argument is invalid.
+
+    """
+    if importlib.util.find_spec("pyarrow") is None:
+        raise InvalidInput("read() needs pyarrow; install it with `pip install pyarrow`")
+    from collect_node.client.arrow_stream import ArrowStream
+
+    options: Options = {
+        "table": table, "schema": schema, "query": query, "source-format": source_format,
+        "set": _format_settings(set or {}),
+    }  # fmt: skip
+    address = _format_address(source)
+    with contextlib.ExitStack() as stack:
+        options |= _build_row_options(stack, where=where, compute=compute, transform=transform, limit=limit)
+        child = _start_child(stack, executable, timeout=timeout, progress=progress)
+        child.send_arguments(_build_words([address, child.address], options))
+        return ArrowStream(child, stack.pop_all(), functools.partial(_finish_reading, child, check=check))
+
+
+def _build_row_options(
+    stack: contextlib.ExitStack,
+    *,
+    where: str | Iterable[str],
+    compute: Mapping[str, str] | None,
+    transform: Transforms,
+    limit: int | None,
+) -> Options:
+    """Return the options that change or select rows. The functions are served until `stack` is closed."""
+    return {
+        "where": where,
+        "compute": [f'"{name}" = {sql}' for name, sql in (compute or {}).items()],
+        "transform": stack.enter_context(serve_functions(transform)),
+        "limit": None if limit is None else str(limit),
+    }
+
+
+def _start_child(
+    stack: contextlib.ExitStack, executable: Address | None, *, timeout: float | None, progress: bool
+) -> CopyProcess:
+    child = CopyProcess(find_command(executable), timeout=timeout, progress=progress)
+    stack.callback(child.close)
+    return child
+
+
+def _build_words(addresses: list[str], options: Options) -> list[str]:
+    words = ["copy", *addresses, "--output=json"]
     for name, value in options.items():
-        values = [os.fspath(value)] if isinstance(value, str | os.PathLike) else value or ()
-        words += [f"--{name}={each}" for each in values]
-    words += [
-        *["--full-refresh"] * full_refresh,
-        *["--accept-new"] * accept_new,
-        *["--reload"] * reload,
-        *["--yes"] * yes,
-        *["--follow"] * follow,
-        *["--keep-slot"] * keep_slot,
-    ]
-    with serve_functions(transform) as functions:
-        words += [f"--transform={function}" for function in functions]
-        result = _run_child(_find_command(executable), words, timeout=timeout, progress=progress)
+        if isinstance(value, bool):
+            words += [f"--{name}"] * value
+        else:
+            values = [os.fspath(value)] if isinstance(value, str | os.PathLike) else value or ()
+            words += [f"--{name}={each}" for each in values]
+    return words
+
+
+def _finish_reading(child: CopyProcess, *, check: bool) -> CopyResult:
+    result = child.wait("call read() again, with a longer timeout")
+    return _report_result(result, check=check or result.error is not None)
+
+
+def _report_result(result: CopyResult, *, check: bool) -> CopyResult:
     for warning in [*result.warnings, *(f"{n:,} changed: {why}" for why, n in result.changed_values.items())]:
         logging.getLogger("collect_node").warning("%s", warning)
     if check and result.state != "succeeded":
@@ -122,8 +237,10 @@ def copy(
 
 
 def _format_address(address: Address) -> str:
+    if not isinstance(address, str | os.PathLike):
+        raise InvalidInput(f"expected a path, a URL or the name of a connection, but got a {type(address).__name__}")
     if address == "-":
-        raise InvalidInput("copy() cannot use standard input or output; give a path in place of '-'")
+        raise InvalidInput("standard input and output cannot be used from Python; give a path in place of '-'")
     text = os.fspath(address)
     return f"./{text}" if text.startswith("-") else text
 
@@ -135,69 +252,3 @@ def _format_settings(settings: Mapping[str, Any]) -> list[str]:
         ]
     except ValueError as error:
         raise InvalidInput(f"set: {error}") from None
-
-
-def _find_command(executable: Address | None) -> list[str]:
-    if executable is None and (Path(__file__).parents[2] / "node" / "cli" / "copy").is_dir():
-        return [sys.executable, "-P", "-m", "collect_node.launcher", "node.cli"]
-    if path := shutil.which(executable or "collect"):
-        return [path]
-    raise NotInstalled(None if executable is None else os.fspath(executable))
-
-
-def _run_child(command: list[str], words: list[str], *, timeout: float | None, progress: bool) -> CopyResult:
-    """Send the arguments through a pipe, because every user can read a command line, and URLs may hold passwords.
-
-    The pipe stays open, and the child stops when it closes. It has its own session, so Ctrl-C reaches it only once.
-    """
-    reader, writer = os.pipe()
-    with open(writer, "wb", buffering=0) as pipe:  # noqa: PTH123 -- a descriptor
-        try:
-            child = subprocess.Popen(  # noqa: S603 -- the project's own command
-                [*command, ARGUMENTS_FROM_STDIN],
-                stdin=reader,
-                stdout=subprocess.PIPE,
-                stderr=None if progress else subprocess.PIPE,
-                start_new_session=True,
-            )
-        finally:
-            os.close(reader)
-        try:
-            with contextlib.suppress(BrokenPipeError):  # the child's message says why it has ended
-                pipe.write(msgspec.json.encode(words) + b"\n")
-            output, errors = child.communicate(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            result = _parse_result(*_stop_child(child), child.returncode)
-            if result.state != "succeeded":
-                result.error = CopyFailure(
-                    code="timeout", message=f"stopped after {timeout:g} s; the same call continues the copy"
-                )
-            return result
-        except BaseException:
-            _stop_child(child)
-            raise
-    return _parse_result(output, errors, child.returncode)
-
-
-def _stop_child(child: "subprocess.Popen[bytes]") -> tuple[bytes, bytes | None]:
-    """Let the child commit, and return its output. If it hangs, or the caller is interrupted again, kill it."""
-    try:
-        child.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            return child.communicate(timeout=STOP_TIMEOUT)
-    finally:
-        if child.poll() is None:
-            os.killpg(child.pid, signal.SIGKILL)
-            child.wait()
-    return b"", None
-
-
-def _parse_result(output: bytes, errors: bytes | None, code: int) -> CopyResult:
-    """Decode what the command has printed. It prints no result for `--save`, for wrong usage, or if it is killed."""
-    with contextlib.suppress(msgspec.DecodeError):
-        return msgspec.json.decode(output, type=CopyResult)
-    if code == 0 and not output:
-        return CopyResult(state="succeeded")
-    ending = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
-    message = (errors or b"").decode(errors="replace").strip()[-2000:] or f"`collect copy` {ending}"
-    return CopyResult(state="failed", error=CopyFailure(code="usage" if code == 2 else "crashed", message=message))

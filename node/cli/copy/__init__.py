@@ -8,6 +8,7 @@ job           a checked task, its state folder and its locks
 files         local files: standard input and output, and the single file that a copy produces
 private_node  a node without any socket, whose only user is this process
 copier        decides whether a copy continues or starts over, and waits for its end
+caller        the copies whose source or sink is the Python program that has started the command
 steps         the `[[steps]]` of a task file: their programs, and their failure
 functions     the Python functions of a copy
 samples       `--limit`

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 from msgspec.structs import replace
 
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
+from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.files import detect_lake_format, detect_member_format
 from node.cli.copy.functions import add_functions
@@ -26,6 +27,7 @@ from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from node.systems import find_table_option, load_systems
+from plugins.caller import CALLER
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
 
@@ -56,6 +58,11 @@ class CopyArguments:
     keep_slot: bool = False
     functions: tuple[str, ...] = ()
     limit: int | None = None
+
+    @property
+    def channel(self) -> int | None:
+        """The socket of the calling Python program, if that is the source or the sink."""
+        return parse_caller_address(self.source) or parse_caller_address(self.sink)
 
     def __post_init__(self) -> None:
         """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""
@@ -131,6 +138,12 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     task: Table = {"name": name, "source": source, "sink": sink}
     if arguments.follow or arguments.keep_slot:
         _check_follow(task, arguments, address=connections["sink"].url)
+    if (
+        source["plugin"] == CALLER
+        and find_table_option(sink["plugin"])
+        and not (arguments.sink_table or arguments.tables)
+    ):
+        raise UsageError('the data has no name; name its table, as with sink_table="orders"')
     table = _select_tables(task, arguments, stem)
     if arguments.tables and sink["plugin"] == "sql" and (arguments.query or not find_table_option(source["plugin"])):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
@@ -152,6 +165,8 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         sink |= (
             {"hash": ":".join([label, *(f"{{{key}}}" for key in sink["key"])])} if "key" in sink else {"list": label}
         )
+    if sink["plugin"] == CALLER and isinstance(limits := task.setdefault("limits", {}), dict):
+        limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
@@ -210,6 +225,8 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
 
 
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:
+    if parse_caller_address(connection.url):
+        return {"plugin": CALLER}
     build = addresses.build_source if role == "source" else addresses.build_sink
     try:
         table = build(connection.url, file_format)
@@ -253,6 +270,8 @@ def _name_source(address: str) -> str:
     """Name the data at an address: its file without suffixes, its folder, its database or its host."""
     if address == addresses.STANDARD_STREAM:
         return "stdin"
+    if parse_caller_address(address):
+        return "data"
     if addresses.find_system(address):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme

@@ -74,9 +74,10 @@ def _can_continue(reader: TaskReader) -> bool:
     return have_steps_failed(reader) or bool(run and run.error and is_temporary)
 
 
-def _has_other_settings(stored: TaskSpec, given: TaskSpec) -> bool:
-    """Compare the settings that may differ between two calls with the same state."""
-    return (stored.steps, stored.expect.dismiss) != (given.steps, given.expect.dismiss)
+def _has_other_settings(stored: TaskSpec, job: CopyJob) -> bool:
+    """Compare the settings that may differ between two calls with the same state. Piped input has a new path."""
+    given = job.task.spec
+    return job.is_piped or (stored.steps, stored.expect.dismiss) != (given.steps, given.expect.dismiss)
 
 
 class Copier:
@@ -190,7 +191,7 @@ class Copier:
         self._confirm_single_files()
         if reader is None:
             self._refuse_unknown_columns()
-        if reader is not None and _has_other_settings(reader.effective.spec, job.task.spec):
+        if reader is not None and _has_other_settings(reader.effective.spec, job):
             await self._replace_steps()
             reader = self._node.open_task()
         written = [sink for sink in self._list_sinks() if sink.content.has_records or sink.content.history.run]
@@ -428,10 +429,10 @@ class Copier:
         job = self._job
         letters = self._node.open_task().list_dead_letters()
         if letters:
-            replace_file(job.folder / "dead-letters.jsonl", msgspec.json.Encoder().encode_lines(letters))
-            self.result.dead_letters_file = str(job.folder / "dead-letters.jsonl")
+            replace_file(job.letters_file, msgspec.json.Encoder().encode_lines(letters))
+            self.result.dead_letters_file = str(job.letters_file)
         else:
-            (job.folder / "dead-letters.jsonl").unlink(missing_ok=True)
+            job.letters_file.unlink(missing_ok=True)
         reported = task.run.warnings if task.run else ()
         self.result.warnings += [text for text in self._node.alerts if text not in reported]
         if code == STEP_FAILED:

@@ -34,6 +34,7 @@ from node.spec.own_tables import OWN_TABLES
 from node.spec.problems import InvalidSpec
 from node.spec.streams import PLACEHOLDER, name_stream_folder
 from node.systems import find_table_option
+from plugins.caller import CALLER
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 
@@ -60,7 +61,11 @@ class CopyOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class CopyJob:
-    """`folder`: its state. `origin`: a digest of what it reads. `spool`: the folder for its standard output, if any."""
+    """`folder`: its state. `origin`: a digest of what it reads. `spool`: the folder for its standard output, if any.
+
+    `scratch` is removed when the command ends, and `letters_file` is not. `is_piped`: the input can be read only once.
+    `channel`: see `CopyArguments`.
+    """
 
     task: CheckedSpec
     config: Config
@@ -68,6 +73,9 @@ class CopyJob:
     origin: str
     spool: Path | None
     is_piped: bool
+    scratch: Path
+    letters_file: Path
+    channel: int | None
 
     @property
     def other_origin(self) -> str:
@@ -90,7 +98,9 @@ class CopyJob:
         ]
 
 
-def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: Path | None = None) -> list[CopyJob]:
+def prepare_jobs(
+    draft: DraftTask, registry: Registry, scratch: Path, *, piped: Path | None = None, channel: int | None = None
+) -> list[CopyJob]:
     """Check the task, and return a job for each of its `sinks`. `piped`: holds standard input. Raises UsageError."""
     config = _build_config(draft)
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
@@ -102,30 +112,28 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
         if isinstance(section, dict) and isinstance(section.get("path"), str) and not _is_below_connection(section):
             is_moved = section is not source and "steps" not in table  # a step needs the file in its place
             section["path"] = _resolve_path(section, config, is_moved=is_moved, has_roots=bool(draft.file))
-    load = {key: value for key, value in table.items() if key != "steps"}  # a corrected step keeps the state
-    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # so does a dismissed warning
-        load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
-        if not load["expect"]:
-            del load["expect"]
-    if digests := list_digests(config.exec, table):
-        load["digests"] = digests
-    folder = files.locate_state_folder() / "copies" / files.hash_value(load)
-    if any(sink.get("path") == addresses.STANDARD_STREAM for sink in sinks) and not _continues_output(table):
-        folder = scratch / folder.name  # what was printed cannot be continued
-    spool = folder / "output"
+    lasting = files.locate_state_folder() / "copies" / _hash_task(table, config)
+    printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
+    is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not _continues_output(table))
+    folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
     if piped and isinstance(source, dict):
         source["path"] = files.to_node_path(piped)
-    printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     for sink in printed:
-        _redirect_output(table, sink, spool)
+        _redirect_output(table, sink, folder / "output")
+    for section in (source, *sinks):
+        if isinstance(section, dict) and section.get("plugin") == CALLER:
+            section["folder"] = str(scratch)
     jobs = [
         CopyJob(
             task=task,
             config=config,
-            folder=folder.with_name(f"{folder.name}-{task.name}") if "sinks" in table else folder,
+            folder=_name_folder(folder, table, task),
             origin=_hash_origin(task, piped=bool(piped)) + SAMPLE_SUFFIX * (task.spec.limit is not None),
-            spool=spool if printed else None,
-            is_piped=bool(piped),
+            spool=folder / "output" if printed else None,
+            is_piped=bool(piped) or task.spec.source["plugin"] == CALLER,
+            scratch=scratch,
+            letters_file=_name_folder(lasting, table, task) / "dead-letters.jsonl",
+            channel=channel,
         )
         for task in _check_task(table, draft, config, registry)
     ]
@@ -133,6 +141,22 @@ def prepare_jobs(draft: DraftTask, registry: Registry, scratch: Path, *, piped: 
         _check_own_output(job)
         check_sample(job.task.spec, registry)
     return jobs
+
+
+def _hash_task(table: Table, config: Config) -> str:
+    """Name the state of a copy."""
+    load = {key: value for key, value in table.items() if key != "steps"}  # a corrected step keeps the state
+    if isinstance(expect := load.get("expect"), dict) and "dismiss" in expect:  # so does a dismissed warning
+        load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
+        if not load["expect"]:
+            del load["expect"]
+    if digests := list_digests(config.exec, table):
+        load["digests"] = digests
+    return files.hash_value(load)
+
+
+def _name_folder(folder: Path, table: Table, task: CheckedSpec) -> Path:
+    return folder.with_name(f"{folder.name}-{task.name}") if "sinks" in table else folder
 
 
 def _check_own_output(job: CopyJob) -> None:
@@ -280,6 +304,7 @@ def _hash_origin(task: CheckedSpec, *, piped: bool) -> str:
     is_renamed = (is_lake or table_option) and not keeps_names
     selection = [source.get(option) for option in ("query", "params", "body")]
     place = "-" if piped else locate_endpoint(source)
+    place = CALLER if source["plugin"] == CALLER else place
     return files.hash_value([place, selection, task.spec.range, [table, names] if is_renamed else None])
 
 
@@ -308,7 +333,7 @@ def lock_job(job: CopyJob) -> Iterator[None]:
     """Keep other commands from running the same copy, or from writing the same file. Raises CopyFailed."""
     folder = files.locate_state_folder() / "locks"
     folder.mkdir(mode=0o700, exist_ok=True)
-    names = {job.folder.name: "the same copy is already running"} if not job.spool or job.adds_records else {}
+    names = {} if job.folder.is_relative_to(job.scratch) else {job.folder.name: "the same copy is already running"}
     for _, target in job.list_single_files():
         names[files.hash_value(os.fsencode(target))] = f"another copy is writing {target}"
     with contextlib.ExitStack() as stack:

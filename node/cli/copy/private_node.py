@@ -81,6 +81,8 @@ class PrivateNode(NodeApp):
     `changed` is set when the state of the task changes.
     """
 
+    worker_registry = "plugins.caller.registry:build_registry"
+
     def __init__(self, config: Config, registry: Registry, task: CheckedSpec, key: str) -> None:
         super().__init__(config, services=(TaskService, SettingService, ResourceService, CacheService, AlertCollector))
         self._registry = registry

@@ -11,6 +11,7 @@ from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.cli.copy.files import shorten_paths
 from node.cli.copy.messages import translate_message
 from node.cli.failures import sanitize_text
+from plugins.caller import CALLER
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -85,6 +86,8 @@ def _name_stream(stream: "InspectedStream") -> str:
 
 def describe_sink(table: Mapping[str, Any]) -> str:
     """Name the place where a sink writes one stream."""
+    if table["plugin"] == CALLER:
+        return "an Arrow stream"
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")
     for option in ("table", "collection", "hash", "list", "stream", "routing_key"):
         if name := table.get(option):

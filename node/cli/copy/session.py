@@ -45,6 +45,8 @@ from node.files import CannotStart, OutdatedDirectory
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
+from plugins.caller import CALLER
+from plugins.caller.registry import build_registry
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
 
@@ -140,7 +142,7 @@ def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
 
 def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Copy from one address to another. Ask for a password if a server refuses the login."""
-    registry = Registry.from_entry_points()
+    registry = build_registry() if arguments.channel else Registry.from_entry_points()
     piped = None
     connections = _resolve_addresses(arguments)
     if _is_pipe(arguments.source):
@@ -151,7 +153,8 @@ def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     for prompts in range(MAX_PROMPTS + 1):
         draft = build_task(arguments, connections, registry)
         try:
-            return _run_jobs(prepare_jobs(draft, registry, scratch, piped=piped), registry, options, result)
+            jobs = prepare_jobs(draft, registry, scratch, piped=piped, channel=arguments.channel)
+            return _run_jobs(jobs, registry, options, result)
         except CopyFailed as error:
             role = "sink" if str(error).startswith("sink") else "source"
             if error.reason != "credentials":
@@ -206,7 +209,11 @@ def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, res
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
             copier = Copier
-            if registry.get_source(job.task.spec.source["plugin"]).captures_changes:
+            if job.channel:
+                from node.cli.copy.caller import ReceivingCopier, SendingCopier
+
+                copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
+            elif registry.get_source(job.task.spec.source["plugin"]).captures_changes:
                 from node.cli.copy.follower import Follower
 
                 copier = Follower
@@ -231,6 +238,8 @@ async def _run_until_signal(copy: Awaitable[None]) -> None:
 
 def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
+    if arguments.channel:
+        raise UsageError("save= needs a source that a node can reach; copy the data into a file or a table first")
     if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
         raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")
     if arguments.limit is not None:

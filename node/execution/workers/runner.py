@@ -39,6 +39,8 @@ from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.registry import PluginRegistry
 
+INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
+"""The function with which a worker finds its plugins, unless the node names another."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
 
@@ -95,7 +97,7 @@ class Runner:
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
-        worker_registry: str = "plugins.registry:Registry.from_entry_points",
+        worker_registry: str = INSTALLED_PLUGINS,
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,

@@ -77,6 +77,16 @@ def test_standard_input_goes_to_a_compressed_file_with_dead_letters() -> None:
     assert json.loads(letters.read_text())["record"] == {"a": "3", "b": "4", "_extra": ["5"]}
 
 
+def test_standard_input_can_be_upserted_again_and_printed_with_dead_letters() -> None:
+    for rows in ("1,a\n2,a\n", "2,b\n3,b\n"):
+        assert run_copy("-", "rows.db", "--key", "id", stdin=f"id,word\n{rows}").returncode == 0
+    with contextlib.closing(sqlite3.connect("rows.db")) as db:
+        assert db.execute("SELECT * FROM stdin ORDER BY id").fetchall() == [(1, "a"), (2, "b"), (3, "b")]
+    done = run_copy("-", "-", stdin="a,b\n1,2\n3,4,5\n")
+    (letters,) = locate_state().rglob("dead-letters.jsonl")
+    assert str(letters) in done.stderr
+
+
 def test_a_closed_pipe_is_quiet() -> None:
     write_sales("sales.csv", 20_000)
     with subprocess.Popen([*COMMAND, "sales.csv", "-"], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:

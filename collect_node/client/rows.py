@@ -1,0 +1,157 @@
+"""Turns a row into a dict whose values have the classes of `collect_node.plugin.types`.
+
+The result shares no list or dict with the row, because a generator may change its row and yield it again.
+"""
+
+import dataclasses
+import datetime as dt
+import enum
+import ipaddress
+import sqlite3
+import sys
+import uuid
+from collections.abc import Mapping
+from decimal import Decimal
+from pathlib import PurePath
+from typing import Any
+
+from collect_node.plugin import times
+from collect_node.plugin.data import Record
+from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.types import Type
+
+_NAME_CLASSES = frozenset({str})
+_PLAIN_CLASSES = frozenset({type(None), bool, int, float, str, bytes, Decimal, uuid.UUID, dt.date, dt.timedelta})
+
+
+class NanosecondText(str):
+    """A time that `datetime` would round. It is pickled as plain text, which is the Python form of such a value."""
+
+    __slots__ = ("value_type",)
+    value_type: Type
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return str, (str(self),)
+
+
+def to_mapping(row: object) -> Mapping[Any, Any] | None:
+    """Return the fields of a mapping, a named tuple, a dataclass or a row of sqlite3; None for anything else."""
+    if isinstance(row, Mapping):
+        return row
+    if isinstance(row, sqlite3.Row):
+        return dict(row)
+    if dataclasses.is_dataclass(row) and not isinstance(row, type):
+        return {field.name: getattr(row, field.name) for field in dataclasses.fields(row)}
+    as_dict = getattr(row, "_asdict", None)
+    return as_dict() if as_dict else None
+
+
+def normalize_row(row: Mapping[Any, Any]) -> Record:
+    """Return the plain form of a row. Raises ValueError, with the name of the field."""
+    if not _NAME_CLASSES.issuperset(map(type, row)):
+        row = {_normalize_name(name): value for name, value in row.items()}
+    if _PLAIN_CLASSES.issuperset(map(type, row.values())):
+        return dict(row)
+    return {
+        name: value if type(value) in _PLAIN_CLASSES else normalize_field(name, value) for name, value in row.items()
+    }
+
+
+def _normalize_name(name: object) -> str:
+    if not isinstance(name, str):
+        raise ValueError(f"its key {name!r} is not text; convert the keys with str()")  # noqa: TRY004 -- one error
+    return str.__str__(name)
+
+
+def normalize_field(name: str, value: Any) -> Any:
+    """Return the plain form of a value. Raises ValueError, with the name of its field."""
+    try:
+        return _normalize_value(value)
+    except (ValueError, OverflowError) as error:
+        raise ValueError(f"the field {name!r}: {error}") from None
+    except RecursionError:
+        raise ValueError(f"the field {name!r} contains itself, or is nested too deeply; flatten it") from None
+
+
+def _normalize_value(value: Any) -> Any:
+    if type(value) in _PLAIN_CLASSES or type(value) is JsonText:
+        return value
+    if (pandas := sys.modules.get("pandas")) and (value is pandas.NA or value is pandas.NaT):
+        return None
+    if (numpy := sys.modules.get("numpy")) and isinstance(value, numpy.generic | numpy.ndarray):
+        return _normalize_numpy_value(value)
+    if (fields := to_mapping(value)) is not None:
+        return _normalize_object(fields)
+    match value:
+        case list() | tuple():
+            return [_normalize_value(item) for item in value]
+        case enum.Enum():
+            return _normalize_value(value.value)
+        case dt.date() | dt.time() | dt.timedelta():
+            return _normalize_time(value)
+        case bytes() | bytearray() | memoryview():
+            return bytes(value)
+        case uuid.UUID():
+            return uuid.UUID(int=value.int)
+        case str():
+            return str.__str__(value)
+        case PurePath() | ipaddress.IPv4Address() | ipaddress.IPv6Address():
+            return str(value)
+        case int() | float() | Decimal():
+            return next(base(value) for base in (int, float, Decimal) if isinstance(value, base))
+    raise _build_class_error(value)
+
+
+def _build_class_error(value: Any) -> ValueError:
+    return ValueError(
+        f"a value of the class {type(value).__name__} cannot be stored; convert it to text, a number, a list or a dict"
+    )
+
+
+def _normalize_object(fields: Mapping[Any, Any]) -> Record:
+    """As in JSON, the names become text."""
+    plain = {str(_normalize_value(name)): _normalize_value(item) for name, item in fields.items()}
+    if len(plain) < len(fields):
+        raise ValueError("two keys of a dict have the same text; rename one of them")
+    return plain
+
+
+def _normalize_time(value: dt.date | dt.time | dt.timedelta) -> Any:
+    """Drop subclasses and the classes of time zones, which the child may be unable to import."""
+    if isinstance(value, dt.time):
+        return value.isoformat() if value.tzinfo else dt.time(value.hour, value.minute, value.second, value.microsecond)
+    if isinstance(value, dt.timedelta):
+        length = dt.timedelta(value.days, value.seconds, value.microseconds)
+        rest = getattr(value, "nanoseconds", 0)
+        return _spell_nanoseconds("duration", times.count_nanoseconds(length) + rest) if rest else length
+    if not isinstance(value, dt.datetime):
+        return dt.date(value.year, value.month, value.day)
+    offset = value.utcoffset()
+    moment = dt.datetime.combine(value.date(), value.time())
+    if offset is not None:
+        moment = (moment - offset).replace(tzinfo=dt.UTC)
+    if rest := getattr(value, "nanosecond", 0):
+        return _spell_nanoseconds("datetime" if offset is None else "timestamp", times.count_nanoseconds(moment) + rest)
+    return moment
+
+
+def _normalize_numpy_value(value: Any) -> Any:
+    if value.ndim:
+        return [_normalize_value(item) for item in value]
+    item = value.item()
+    if value.dtype.kind in "mM" and isinstance(item, int):  # for units and years that `datetime` does not have
+        if not value.dtype.name.endswith("[ns]"):
+            raise ValueError(f"{value!r} has no equivalent in `datetime`; convert it to text")
+        if item % 1000:
+            return _spell_nanoseconds("datetime" if value.dtype.kind == "M" else "duration", item)
+        return value.astype(value.dtype.name.replace("[ns]", "[us]")).item()
+    if type(item) is type(value):  # such as longdouble
+        raise _build_class_error(value)
+    return _normalize_value(item)
+
+
+def _spell_nanoseconds(kind: str, nanoseconds: int) -> NanosecondText:
+    format_time = times.format_clock if kind == "duration" else times.format_instant
+    text = NanosecondText(format_time(nanoseconds) + "Z" * (kind == "timestamp"))
+    text.value_type = Type(kind, unit="ns")
+    return text

@@ -1,0 +1,15 @@
+"""The source and the sink that stand for the Python program which has called `collect_node.copy` or `read`.
+
+    source    reads the rows that the caller has sent
+    sink      keeps Arrow tables until they are sent to the caller
+    registry  adds both to the installed plugins
+
+Both use a private folder, and the process of `collect copy` moves the data between that folder and the caller's socket.
+So a worker that dies continues from its checkpoint as with any file, and the caller sees each row once.
+
+They have no entry points, and only `collect copy` registers them. Do not offer them on a node: the source unpickles
+its files, and neither plugin is confined to the roots.
+"""
+
+CALLER = "caller"
+"""The name of both plugins."""

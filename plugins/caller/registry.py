@@ -1,0 +1,16 @@
+"""Adds the two plugins of this folder to the installed ones."""
+
+from importlib.metadata import EntryPoint
+
+from plugins.caller import CALLER
+from plugins.entry_points import read_all_entry_points
+from plugins.registry import Registry
+
+
+def build_registry() -> Registry:
+    """Return the plugins of a copy from or to Python. They are imported on first use."""
+    own = [
+        EntryPoint(CALLER, "plugins.caller.source:CallerSource", "collect_node.sources"),
+        EntryPoint(CALLER, "plugins.caller.sink:CallerSink", "collect_node.sinks"),
+    ]
+    return Registry.from_entry_points([*read_all_entry_points(), *own])

@@ -1,0 +1,162 @@
+"""Reads the rows that the caller of `collect_node.copy` has sent. Positions count rows.
+
+The folder has one file for each frame of `collect_node.schema.channel`, named by its number, and a `SentData`.
+"""
+
+import asyncio
+import itertools
+import pickle
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    CollectRequest,
+    Columns,
+    PluginOptions,
+    Record,
+    Schema,
+    ShardPlan,
+    Source,
+    types,
+)
+from collect_node.plugin.options import about
+from collect_node.plugin.values import count_special_numbers, to_json_value
+from collect_node.schema.channel import FrameKind
+from plugins.selection import RecordFilter, build_record_filter, check_field_exists
+
+MANIFEST = "manifest.json"
+SHARD_BYTES = 32 << 20
+"""One worker reads this much in about the time that another needs to start."""
+
+
+class SentPart(msgspec.Struct):
+    """One frame: its `kind`, the number of its `rows`, and its `size` in bytes."""
+
+    kind: FrameKind
+    rows: int
+    size: int
+
+
+class SentData(msgspec.Struct):
+    """The `schema` of all rows, and their `parts` in order."""
+
+    schema: Schema
+    parts: list[SentPart]
+
+
+class CallerSourceOptions(PluginOptions, kw_only=True):
+    folder: Annotated[str, about("The folder with the rows.", "/tmp/rows")] = ""  # noqa: S108 -- an example
+
+
+class CallerSource(Source[CallerSourceOptions]):
+    """The data that was passed to `collect_node.copy`."""
+
+    modes = frozenset({"full", "incremental"})
+    defining_options = frozenset({"folder"})
+    counted_positions = True
+    columnar = True
+    declares_fields = True
+
+    def _read_manifest(self) -> SentData:
+        return msgspec.json.decode(Path(self.options.folder, MANIFEST).read_bytes(), type=SentData)
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        """Cut between parts. The rows of an upsert stay in one shard, so that the last row of a key wins."""
+        manifest = self._read_manifest()
+        self.schema = manifest.schema
+        if request.since is not None and manifest.parts:
+            check_field_exists(request.since.field, list(manifest.schema.index_fields()), "the data")
+        wanted = min(request.hints.get("shards", 1), sum(part.size for part in manifest.parts) // SHARD_BYTES)
+        count = 1 if request.needs_order else max(1, min(wanted, len(manifest.parts)))
+        starts = list(itertools.accumulate((part.rows for part in manifest.parts), initial=0))
+        bounds = [starts[len(manifest.parts) * index // count] for index in range(count + 1)]
+        return [
+            ShardPlan(key=f"{index:04}", start=start, end=end)
+            for index, (start, end) in enumerate(itertools.pairwise(bounds))
+        ]
+
+    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        manifest = self._read_manifest()
+        schema = manifest.schema if context.accepts_columns else _declare_floats(manifest.schema)
+        selection = build_record_filter(context)
+        position = context.resume
+        if not manifest.parts and schema.fields:
+            yield Batch("", [], position, position, schema=schema)
+        starts = itertools.accumulate((part.rows for part in manifest.parts), initial=0)
+        for number, (part, first) in enumerate(zip(manifest.parts, starts, strict=False)):
+            skipped = max((position or context.shard.start or 0) - first, 0)
+            if skipped >= part.rows or (context.shard.end is not None and first >= context.shard.end):
+                continue
+            rows = await asyncio.to_thread(self._read_part, number, part, schema)
+            for start in range(skipped, part.rows, context.batch_records):
+                stop = min(start + context.batch_records, part.rows)
+                records = Columns(rows.table[start:stop]) if isinstance(rows, Columns) else rows[start:stop]
+                size = part.size * (stop - start) // part.rows
+                batch = Batch("", records, position, first + stop, size, schema=schema)
+                if not context.accepts_columns:
+                    self._convert_inferred_fields(batch)
+                yield _select_records(batch, selection) if selection and selection.keep else batch
+                position = batch.end
+
+    def _read_part(self, number: int, part: SentPart, schema: Schema) -> Sequence[Record]:
+        path = Path(self.options.folder, str(number))
+        if part.kind is FrameKind.TABLE:
+            return _read_table(path, schema)
+        with path.open("rb") as file:
+            return [pickle.load(file) for _ in range(part.rows)]  # noqa: S301 -- from the user who runs this process
+
+    def _convert_inferred_fields(self, batch: Batch) -> None:
+        """The pipeline takes the values of an inferred field for JSON forms."""
+        if isinstance(batch.records, Columns):
+            return
+        for name in (field.name for field in batch.schema.fields if field.inferred):
+            for record in batch.records:
+                if type(value := record.get(name)) not in (str, int, bool, type(None)):
+                    record[name] = to_json_value(value)
+                    if count := count_special_numbers(value):
+                        self.context.count_changed_values(name, "NaN or infinity was stored as text", count)
+
+
+def _declare_floats(schema: Schema) -> Schema:
+    """The pipeline converts a declared field only for the sinks that need it, so that a transform sees NaN."""
+    fields = (replace(field, inferred=False) if field.type == types.FLOAT64 else field for field in schema.fields)
+    return Schema(tuple(fields))
+
+
+def _read_table(path: Path, schema: Schema) -> Sequence[Record]:
+    """Return the rows with the columns and types of the schema, or as dicts if a value needs a closer look."""
+    import pyarrow as pa
+
+    from collect_node.plugin import arrow
+    from collect_node.plugin.arrow_values import has_infinite_times
+
+    with pa.OSFile(str(path)) as file:
+        table = pa.ipc.open_stream(file).read_all()
+    present: dict[str, Any] = dict(zip(table.column_names, table.columns, strict=True))
+    columns = {}
+    for field in schema.fields:
+        column = present.get(field.name, pa.chunked_array([pa.nulls(table.num_rows)]))
+        is_same = column.type == arrow.to_arrow_type(field.type)
+        if not is_same and field.inferred and field.type != types.FLOAT64:  # the sink counts changed values
+            return list(Columns(table))
+        columns[field.name] = column if is_same else arrow.cast_column(column, field.type)
+        if columns[field.name] is None or any(map(has_infinite_times, column.chunks)):
+            return list(Columns(table))
+    return Columns(pa.table(columns))
+
+
+def _select_records(batch: Batch, selection: RecordFilter) -> Batch:
+    """Keep the records above the cursor."""
+    if isinstance(batch.records, Columns):
+        from plugins.files.reading.columns import select_rows
+
+        table, dropped = select_rows(batch.records.table, selection)
+        return replace(batch, records=Columns(table), dropped=dropped)
+    kept, dropped = selection.filter_values([to_json_value(record.get(selection.field)) for record in batch.records])
+    return replace(batch, records=list(itertools.compress(batch.records, kept)), dropped=dropped)
