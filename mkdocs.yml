@@ -58,6 +58,7 @@ nav:
           - Keep a copy up to date: guides/keep-up-to-date.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
+          - Python and notebooks: guides/python-and-notebooks.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md
