@@ -378,14 +378,6 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
         about("Run the Python code (components.py) of Airbyte manifests. Every operator can then run any code here."),
         v.parse_flag,
     ] = False
-    programs: Annotated[
-        dict[str, tuple[str, ...]],
-        about(
-            "Other programs, each with its command. Installed connectors need no line here.",
-            {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
-        ),
-        v.parse_programs,
-    ] = {}
     functions: Annotated[
         dict[str, str],
         about(
@@ -394,6 +386,14 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
             ["transforms.py:clean", "acme.orders:add_tax"],
         ),
         v.parse_functions,
+    ] = {}
+    programs: Annotated[
+        dict[str, tuple[str, ...]],
+        about(
+            "Other programs, each with its command. Installed connectors need no line here.",
+            {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
+        ),
+        v.parse_programs,
     ] = {}
 
 
