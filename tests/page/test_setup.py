@@ -258,6 +258,7 @@ async def refuse_destinations(tab: BrowserTab) -> None:
 async def mask_columns(tab: BrowserTab) -> None:
     await tab.click("orders")
     await tab.page.locator(".preview code", has_text="numeric(10,2)").wait_for()
+    await filter_and_compute(tab)
     await tab.click("customers")
     await tab.page.get_by_label("Action for phone").select_option(label="Drop")
     await tab.wait_for_text("not stored")
@@ -273,10 +274,26 @@ async def mask_columns(tab: BrowserTab) -> None:
     await tab.click("Continue")
 
 
+async def filter_and_compute(tab: BrowserTab) -> None:
+    await tab.click("countries")
+    await tab.page.locator(".preview td", has_text="Norway").wait_for()
+    await enter(tab, "Filter", "cod <> 'NO'")
+    await tab.wait_for_text("did you mean 'code'?")
+    await enter(tab, "Filter", "code <> 'NO'")
+    await tab.page.get_by_label("Computed columns: name").first.fill("label")
+    await tab.page.get_by_label("Computed columns: value").first.fill("concat(code, ': ', name)")
+    await tab.page.keyboard.press("Enter")
+    await tab.page.locator(".preview td", has_text="PT: Portugal").wait_for()
+    assert "Norway" not in await tab.page.inner_text(".preview")
+    await review(tab, "new-expressions")
+
+
 async def compare_copy(shop: str, warehouse: str) -> None:
     tables = await select(warehouse, "SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1")
     assert [name for (name,) in tables if name[0] != "_"] == ["countries", "customers", "orders", "products"]
-    for table in ("countries", "orders", "products"):
+    labelled = await select(shop, "SELECT *, code || ': ' || name FROM countries WHERE code <> 'NO' ORDER BY 1")
+    assert await select(warehouse, "TABLE countries ORDER BY 1") == labelled
+    for table in ("orders", "products"):
         assert await select(warehouse, f"TABLE {table} ORDER BY 1") == await select(shop, f"TABLE {table} ORDER BY 1")
     masked = await select(shop, "SELECT id, name, '***', updated_at FROM customers ORDER BY 1")
     assert await select(warehouse, "TABLE customers ORDER BY 1") == masked

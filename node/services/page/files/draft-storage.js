@@ -31,6 +31,7 @@ export function saveDraft(wizard) {
     sink: packEndpoint(draft.sink, wizard.hasCompleted('destination')),
     columns: packMaps(draft.columns),
     rules: packMaps(draft.rules),
+    expressions: [...draft.expressions],
     choices: { listing, previewed, run, name, isNameTyped, maskKey: maskKey.value ? undefined : maskKey },
   }));
 }
@@ -51,7 +52,11 @@ export function restoreDraft(wizard) {
   const source = unpackEndpoint(wizard, 'source', saved.source);
   const sink = unpackEndpoint(wizard, 'sink', saved.sink);
   if (!source || (saved.sink && !sink)) return;
-  const maps = { columns: unpackMaps(saved.columns), rules: unpackMaps(saved.rules) };
+  const maps = {
+    columns: unpackMaps(saved.columns),
+    rules: unpackMaps(saved.rules),
+    expressions: new Map(saved.expressions),
+  };
   wizard.draft = { ...createDraft(), ...saved.choices, ...maps, source, sink };
   wizard.reached = saved.reached;
   if (sink && !saved.sink.options) sink.options = proposeSinkOptions(wizard.draft, sink.entry);

@@ -16,6 +16,7 @@ export function createDraft() {
     listing: null, // {connection, schema, schemas, tables}; each table has `isSelected` and its chosen `cursor`
     columns: new Map(), // stream -> column -> type in the source, as the preview has found them
     rules: new Map(), // stream -> column -> 'drop', or the kind of mask
+    expressions: new Map(), // stream -> {where, compute}
     previewed: null, // the stream that the preview shows
     maskKey: new TypedSecret('mask_key', crypto.getRandomValues(new Uint32Array(8)).join('-')),
     run: { kind: 'once', schedule: 'every 1h', time: '03:00', cron: '', isIncremental: true, cursor: '', key: '' },
@@ -99,16 +100,19 @@ function buildEndpoint({ entry, connection, form, options }, taken) {
   return { plugin: entry.plugin, ...(name && { connection: name }), ...engine, ...options };
 }
 
-function buildTransform(draft, stream) {
+/** The expressions come first and have a step of their own, so that a computed column can be masked or dropped. */
+function buildTransforms(draft, stream) {
   const rules = [...draft.rules.get(stream) ?? []];
   const dropped = rules.filter(([, rule]) => rule === 'drop').map(([column]) => column);
   const masked = rules.filter(([, rule]) => rule !== 'drop');
-  return rules.length === 0 ? undefined : [{
-    plugin: 'fields',
+  const hiding = {
     ...(dropped.length > 0 && { drop: dropped }),
     ...(masked.length > 0 && { mask: Object.fromEntries(masked) }),
     ...(masked.some(([, rule]) => rule === 'hash') && { mask_key: draft.maskKey }),
-  }];
+  };
+  return [draft.expressions.get(stream) ?? {}, hiding]
+    .filter((options) => Object.keys(options).length > 0)
+    .map((options) => ({ plugin: 'fields', ...options }));
 }
 
 function setStream(task, name, settings) {
@@ -176,9 +180,9 @@ export function buildTask(draft, { taken = [], withRun = false, only } = {}) {
   if (hasTables(draft) && draft.listing) addTables(task, draft, selected);
   if (kind === 'schedule') addSchedule(task, draft.run);
   if (kind === 'schedule' && draft.run.isIncremental) addCursors(task, draft);
-  for (const stream of draft.rules.keys()) {
-    const transform = buildTransform(draft, stream);
-    if (!transform || (hasTables(draft) && !selected.some(({ name }) => name === stream))) continue;
+  for (const stream of new Set([...draft.rules.keys(), ...draft.expressions.keys()])) {
+    const transform = buildTransforms(draft, stream);
+    if (transform.length === 0 || (hasTables(draft) && !selected.some(({ name }) => name === stream))) continue;
     if (stream) setStream(task, stream, { transform });
     else task.transform = transform;
   }

@@ -40,7 +40,10 @@ export function drawConnectStep(wizard) {
   const check = async () => {
     await connect(wizard, draft.source);
     if (hasTables(draft)) await readTables(draft);
-    else await post('/v1/tasks/try', { ...buildTask({ ...draft, rules: new Map() }), sink: { plugin: 'discard' } });
+    else {
+      const untransformed = buildTask({ ...draft, rules: new Map(), expressions: new Map() });
+      await post('/v1/tasks/try', { ...untransformed, sink: { plugin: 'discard' } });
+    }
   };
   return drawEndpointForm(wizard, 'source', check, h('a.button.small', { href: '#/new' }, 'Change source'));
 }

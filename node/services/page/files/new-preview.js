@@ -1,9 +1,9 @@
-// The step of the wizard that shows the first rows as they will be stored, and masks or drops columns.
+// The step of the wizard that shows the first rows as they will be stored, and filters, computes, masks or drops.
 
 import { Problem, post } from './api.js';
 import { h } from './dom.js';
 import { buildTask, hasStreams, hasTables, listSelected } from './draft.js';
-import { drawProblem, drawSelect } from './form.js';
+import { drawFields, drawProblem, drawSelect } from './form.js';
 import { hasRole } from './role.js';
 import { storeSecrets } from './secrets.js';
 import { badge, capitalize, count, prose } from './show.js';
@@ -16,6 +16,21 @@ const RULES = [
   ['hash', 'Mask: hash'],
   ['drop', 'Drop'],
 ];
+const EXPRESSION_OPTIONS = {
+  where: {
+    title: 'Filter',
+    type: 'string',
+    description: 'An SQL condition. Only the rows for which it is true are copied.',
+    examples: ["status = 'paid' AND qty > 2"],
+  },
+  compute: {
+    title: 'Computed columns',
+    type: 'object',
+    additionalProperties: { type: 'string' },
+    description: 'A name and an SQL expression. It sees the values before they are masked.',
+    examples: [{ total: 'price * qty' }],
+  },
+};
 
 let lastTrial = Promise.resolve();
 
@@ -32,11 +47,13 @@ export function drawPreviewStep(wizard) {
   const heading = wizard.drawHeading('Check the first rows',
     'This is what the destination will get. Nothing has been written yet.');
   preview.load();
-  return wizard.drawForm([heading, preview.streamChoice, preview.content], { check: () => {} });
+  return wizard.drawForm([heading, preview.streamChoice, preview.expressionForm, preview.content],
+    { check: () => preview.checkExpressions() });
 }
 
 class Preview {
   streamChoice = h('div.chips', { hidden: true });
+  expressionForm = h('div.stack');
   content = h('div.stack', null, h('p.waiting', null, 'Reading the first rows…'));
   #latest = 0;
 
@@ -46,6 +63,32 @@ class Preview {
     this.streams = listSelected(this.draft).map(({ name }) => name);
     if (!this.streams.includes(this.draft.previewed)) this.draft.previewed = this.streams[0];
     this.#showStreams();
+    this.#showExpressions();
+  }
+
+  /** Try each table that has expressions. Throws the first refusal. */
+  async checkExpressions() {
+    for (const [stream, options] of this.draft.expressions) {
+      const isCopied = !stream || this.streams.includes(stream);
+      if (isCopied && Object.keys(options).length > 0) await tryTask(this.#buildTrial(stream || undefined));
+    }
+  }
+
+  /** Draw the fields of the previewed stream. The rows are read again when the user leaves one, or presses Enter. */
+  #showExpressions() {
+    const stream = this.draft.previewed ?? '';
+    const values = this.draft.expressions.get(stream) ?? {};
+    const onchange = () => {
+      this.draft.expressions.set(stream, values);
+      this.wizard.invalidate();
+    };
+    const onkeydown = (event) => {
+      if (event.key !== 'Enter') return;
+      event.preventDefault(); // it would go on to the next step
+      this.load();
+    };
+    const fields = drawFields({ properties: EXPRESSION_OPTIONS }, values, { pointer: '/expressions', onchange });
+    this.expressionForm.replaceChildren(h('div', { onchange: () => this.load(), onkeydown }, fields));
   }
 
   async load() {
@@ -54,7 +97,7 @@ class Preview {
     this.content.classList.add('stale');
     let shown;
     try {
-      const task = this.#buildTrial();
+      const task = this.#buildTrial(this.draft.previewed);
       await storeSecrets(task, this.wizard.ownTenant);
       const sample = await tryTask(task, isWanted);
       shown = isWanted() && this.#drawSample(sample);
@@ -71,8 +114,7 @@ class Preview {
     this.content.querySelector(`select[aria-label="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
   }
 
-  #buildTrial() {
-    const { previewed } = this.draft;
+  #buildTrial(previewed) {
     const task = buildTask(this.draft, { only: previewed });
     if (hasTables(this.draft) || !previewed) return task;
     return { ...task, streams: { '*': { skip: true }, [previewed]: { ...task.streams?.[previewed], skip: false } } };
@@ -82,6 +124,7 @@ class Preview {
     const choose = (name) => {
       this.draft.previewed = name;
       for (const chip of this.streamChoice.querySelectorAll('button')) chip.ariaPressed = chip.textContent === name;
+      this.#showExpressions();
       this.load();
     };
     const drawChip = (name) => h('button.chip',
@@ -109,12 +152,15 @@ class Preview {
     const { draft } = this;
     if (!this.streams.length && hasStreams(draft) && sample.stream) {
       this.streams = sample.streams.filter(({ state }) => state !== 'skipped').map(({ name }) => name);
+      const isOtherStream = draft.previewed !== sample.stream;
       draft.previewed = sample.stream;
       this.#showStreams();
+      if (isOtherStream) this.#showExpressions();
     }
     const stream = draft.previewed ?? '';
     const rules = draft.rules.get(stream) ?? new Map();
-    if (rules.size === 0) draft.columns.set(stream, new Map(Object.entries(sample.fields)));
+    const computed = draft.expressions.get(stream)?.compute;
+    if (rules.size === 0 && !computed) draft.columns.set(stream, new Map(Object.entries(sample.fields)));
     const key = listSelected(draft).find(({ name }) => name === stream)?.key ?? [];
     return [
       this.#drawRows(sample, stream, rules, key),
@@ -132,6 +178,7 @@ class Preview {
   #drawRows(sample, stream, rules, key) {
     const types = this.draft.columns.get(stream) ?? new Map();
     const names = [...new Set([...types.keys(), ...Object.keys(sample.fields), ...rules.keys()])];
+    const computed = this.draft.expressions.get(stream)?.compute ?? {};
     const [stored] = Object.values(sample.columns);
     const drawRow = (title, drawCell, tag = 'td') => h('tr', null,
       h('th', { scope: 'row' }, title),
@@ -146,7 +193,8 @@ class Preview {
     return h('div.scroll.preview', { tabindex: 0, role: 'group', 'aria-label': 'The first rows' }, h('table', null,
       h('thead', null,
         drawRow('Column', (name) => [name, ' ', key.includes(name) && badge('key')], 'th'),
-        drawRow('Source type', (name) => types.get(name) ?? sample.fields[name]),
+        drawRow('Source type', (name) =>
+          (Object.hasOwn(computed, name) ? 'computed' : types.get(name) ?? sample.fields[name])),
         drawRow(stored ? 'Stored as' : 'Sent as', drawStoredType),
         drawRow('Action', (name) => this.#drawRuleChoice(stream, rules, name))),
       h('tbody', null, sample.records.map((record, index) => drawRow(index + 1, (name) => drawValue(record, name))))));
