@@ -8,12 +8,14 @@ over, unless the winner uses the same plugin: running it twice could change the 
 with `masks` is carried over unless the winner has that very function.
 """
 
+import re
 from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node.schema.spec import PluginTable
 
 DROP = "drop"
+_WORD = re.compile(r'"[^"]+"|\w+')
 _STRENGTH = {"last4": 1, "hash": 2, "redact": 2, DROP: 3}
 
 
@@ -26,16 +28,21 @@ class _Protections:
     kept: set[str] | None = None
     renamed: dict[str, str] = field(default_factory=dict)
     added: set[str] = field(default_factory=set)
+    computed: dict[str, set[str]] = field(default_factory=dict)
+    """Computed field -> the fields that it may read. All words of its expression count, so no parser is needed."""
     flatten: str = ""
     mask_key: Any = None
 
     def add_step(self, step: PluginTable) -> None:
         sources = {new: old for old, new in self.renamed.items()}
+        for name, text in step.get("compute", {}).items():
+            words = {word.strip('"') for word in _WORD.findall(text)}
+            self.computed[sources.get(name, name)] = {sources.get(word, word) for word in words}
         for name, method in {**step.get("mask", {}), **dict.fromkeys(step.get("drop", ()), DROP)}.items():
             if not self.hides(sources.get(name, name), method):
                 self.hidden[sources.get(name, name)] = method
         if step.get("keep"):
-            kept = {sources.get(name, name) for name in step["keep"]}
+            kept = {sources.get(name, name) for name in (*step["keep"], *step.get("compute", ()))}
             self.kept = kept if self.kept is None else self.kept & kept
             self.added &= kept
         self.renamed |= {sources.get(old, old): new for old, new in step.get("rename", {}).items()}
@@ -48,6 +55,17 @@ class _Protections:
         if self.kept is not None and name not in self.kept:
             return True
         return name in self.hidden and _STRENGTH[self.hidden[name]] >= _STRENGTH[method]
+
+    def list_new_fields(self) -> set[str]:
+        """List the computed fields that do not read a field of their own name."""
+        return {name for name, inputs in self.computed.items() if name not in inputs}
+
+    def list_derived_fields(self, name: str) -> list[str]:
+        """List a field, and the computed ones that may show its value."""
+        names = [name]
+        for known in names:
+            names += [other for other, inputs in self.computed.items() if known in inputs and other not in names]
+        return names
 
     def get_final_name(self, name: str) -> str:
         return self.renamed.get(name, name)
@@ -91,15 +109,18 @@ def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:
 def _build_missing_options(winner: _Protections, loser: _Protections) -> PluginTable:
     missing = {
         winner.get_final_name(name): method
-        for name, method in sorted(loser.hidden.items())
-        if not (winner.hides(name, method) or name in loser.added)
+        for hidden, method in sorted(loser.hidden.items())
+        if not (winner.hides(hidden, method) or hidden in loser.added)
+        for name in winner.list_derived_fields(hidden)
+        if not winner.hides(name, method)
     }
     options: PluginTable = {
         "mask": {name: method for name, method in missing.items() if method != DROP},
         "drop": [name for name, method in missing.items() if method == DROP],
     }
     if loser.kept is not None and (winner.kept is None or not winner.kept <= loser.kept):
-        kept = {winner.get_final_name(name) for name in loser.kept - loser.added if not winner.hides(name, DROP)}
+        shared = loser.kept - loser.added - (loser.list_new_fields() - winner.computed.keys())
+        kept = {winner.get_final_name(name) for name in shared if not winner.hides(name, DROP)}
         # An empty list would keep every field.
         options["keep"] = sorted((kept - set(options.pop("drop"))) | winner.added) or sorted(loser.kept)
         options["mask"] = {name: method for name, method in options["mask"].items() if name in options["keep"]}

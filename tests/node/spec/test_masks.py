@@ -15,3 +15,10 @@ def test_excluded_tables_and_columns_stay_out() -> None:
     assert keep_exclusions(("streams", "a", "skip"), False, True) is True
     assert keep_exclusions(("sink", "columns"), ["id", "email"], ["id", "name"]) == ["id"]
     assert keep_exclusions(("source", "tables"), ["a"], ["b"]) == ["a"]
+
+
+def test_a_mask_also_covers_the_columns_that_the_winner_computes_from_its_field() -> None:
+    winner = {"plugin": "fields", "compute": {"login": "upper(copy)", "copy": 'lower("e mail")', "total": "a * b"}}
+    loser = {"plugin": "fields", "mask": {"e mail": "redact"}}
+    masks = dict.fromkeys(("e mail", "copy", "login"), "redact")
+    assert keep_masks([winner], [loser]) == [winner, {"plugin": "fields", "mask": masks}]
