@@ -353,11 +353,9 @@ class Runner:
             return not any(step.sql for step in spec.steps)
         if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
             return False
-        if kind == "plan":
-            return True
-        for sink in spec.sink:
-            if not registry.get_sink(str(sink["plugin"])).inline:
-                return False
+        if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
+            return False
+        # A plan runs the transforms too, on its sample.
         return all(registry.get_transform(str(step["plugin"])).inline for step in spec.transform)
 
     def _request_stop(self, entry: _JobEntry, reason: StopReason) -> None:

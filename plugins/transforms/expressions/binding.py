@@ -2,12 +2,13 @@
 
 DuckDB casts text to the type of a number beside it, and rounds: `qty = '2.6'` would be true for 3. So a quoted number
 becomes a number, any other text beside a number is refused, and a cast from text to an integer fails for a fraction.
+If decimals need more than 38 digits together, DuckDB would drop those after the point; here the row fails instead.
 A constant that does not fit its type is refused here, because it would fail in every row.
 """
 
 import datetime as dt
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import duckdb
@@ -15,7 +16,7 @@ import pyarrow as pa
 
 from collect_node.plugin import Type, arrow, types
 from plugins.transforms.expressions.engine import describe_error, quote_text
-from plugins.transforms.expressions.inputs import INTERVAL
+from plugins.transforms.expressions.inputs import INTERVAL, MAX_DIGITS
 from plugins.transforms.expressions.syntax import Expression
 from plugins.transforms.expressions.trees import (
     CLOCK,
@@ -39,7 +40,8 @@ _NAMED_TYPES = {"UUID": Type("uuid"), "JSON": types.JSON, "INTERVAL": INTERVAL}
 """DuckDB gives the first two to Arrow as text."""
 _SPOIL_FRACTION = r"regexp_replace($1, '^(.*\.[0-9]*[1-9].*|.*[0-9.][eE]-.*)$', '\1 (not a whole number)')"
 """Makes the cast to an integer fail. `error()` cannot be used, because `TRY` does not catch it."""
-_LITERAL_TYPES = {"INTEGER": "INTEGER", "NUMERIC": "DOUBLE", "NULL_LITERAL": ""}
+_DECIMAL_TYPE = re.compile(r"DECIMAL\((\d+),(\d+)\)")
+_INTEGER_DIGITS = {"TINYINT": 3, "SMALLINT": 5, "INTEGER": 10, "BIGINT": 19, "HUGEINT": 39}
 _CAST_REMEDY = "use CAST(... AS ...) in the expression, or give the field another type with `types`"
 
 
@@ -86,6 +88,8 @@ class ExpressionBinder:
         self._cursor = cursor
         self._inputs = inputs
         self._now = now
+        self._types: dict[int, tuple[Node, str]] = {}
+        """The `id` of a node -> the node, which keeps that id in use, and its type."""
         relation = cursor.sql(f"FROM {TABLE}")
         self._column_types = dict(zip(relation.columns, map(str, relation.types), strict=True))
 
@@ -129,19 +133,25 @@ class ExpressionBinder:
             raise InvalidExpression("the length of JSON is ambiguous", "use json_array_length(), or cast it to TEXT")
         if node["class"] == "FUNCTION" and node["function_name"].lower() == "timezone":
             self._check_time_zone(list_arguments(node))
-        numbers = self._check_operands(_list_operands(node))
-        return map_children(node, lambda child: numbers.get(id(child), child)) if numbers else node
+        node = _replace_children(node, self._check_operands(_list_operands(node)))
+        if node["class"] == "FUNCTION" and node["function_name"] in ("+", "-", "%"):
+            operands = list_arguments(node)
+            return _replace_children(node, self._narrow_days(operands) or self._align_decimals(operands))
+        return _replace_children(node, self._align_decimals(_list_operands(node)))
 
     def _find_type(self, node: Node) -> str:
         """Return the name of the SQL type; "" if it is unknown, as for the parameter of a lambda."""
         if node["class"] == "COLUMN_REF":
             return self._column_types.get(node["column_names"][0], "")
-        if (kind := get_literal_kind(node)) in _LITERAL_TYPES:
-            return _LITERAL_TYPES[kind]
-        try:
-            return str(self._cursor.sql(f"SELECT {format_tree(node)} FROM {TABLE}").types[0])  # noqa: S608 -- as above
-        except duckdb.BinderException:
-            return ""
+        if get_literal_kind(node) == "INTEGER" and len(node["literal"]["text"]) < _INTEGER_DIGITS["INTEGER"]:
+            return "INTEGER"  # a long list of them would take a query each
+        if id(node) not in self._types:
+            try:
+                relation = self._cursor.sql(f"SELECT {format_tree(node)} FROM {TABLE}")  # noqa: S608 -- as above
+                self._types[id(node)] = node, str(relation.types[0])
+            except duckdb.BinderException:
+                self._types[id(node)] = node, ""
+        return self._types[id(node)][1]
 
     def _check_cast(self, cast: Node) -> Node:
         target = self._find_type(cast | {"child": parse_own_tree("NULL")})
@@ -151,6 +161,24 @@ class ExpressionBinder:
         if is_constant:
             self._cursor.execute(f"SELECT {format_tree(cast)} IS NULL").fetchall()
         return cast
+
+    def _narrow_days(self, operands: Sequence[Node]) -> dict[int, Node]:
+        """Let a date take days of 64 bits, which is the type of all inferred integers."""
+        kinds = {self._find_type(node): node for node in operands}
+        if kinds.keys() != {"DATE", "BIGINT"}:
+            return {}
+        return {id(kinds["BIGINT"]): fill_template("CAST($1 AS INTEGER)", kinds["BIGINT"])}
+
+    def _align_decimals(self, operands: Sequence[Node]) -> dict[int, Node]:
+        """Return casts to the largest scale, by the `id` of their operand, if the common type would lose it."""
+        if any(get_literal_kind(node) == "STRING" for node in operands):
+            return {}
+        digits = [_count_digits(kind) for node in operands if (kind := self._find_type(node)) != '"NULL"']
+        known = [pair for pair in digits if pair]
+        scale = max((after for _, after in known), default=0)
+        if len(known) < len(digits) or not scale or max(before for before, _ in known) + scale <= MAX_DIGITS:
+            return {}
+        return {id(node): fill_template(f"CAST($1 AS DECIMAL({MAX_DIGITS},{scale}))", node) for node in operands}
 
     def _check_time_zone(self, arguments: Sequence[Node]) -> None:
         if arguments and get_literal_kind(arguments[0]) == "STRING":
@@ -181,6 +209,18 @@ class ExpressionBinder:
         return numbers
 
 
+def _count_digits(sql_type: str) -> tuple[int, int] | None:
+    """Return the digits before and after the point. None: the type is neither an integer nor a decimal."""
+    if match := _DECIMAL_TYPE.fullmatch(sql_type):
+        return int(match[1]) - int(match[2]), int(match[2])
+    match = _INTEGER_TYPE.fullmatch(sql_type)
+    return (_INTEGER_DIGITS[match[1]] + sql_type.startswith("U"), 0) if match else None
+
+
+def _replace_children(node: Node, replacements: Mapping[int, Node]) -> Node:
+    return map_children(node, lambda child: replacements.get(id(child), child)) if replacements else node
+
+
 def _list_operands(node: Node) -> list[Node]:
     """List the children of a node that DuckDB casts to a common type."""
     match node["class"]:
@@ -190,6 +230,8 @@ def _list_operands(node: Node) -> list[Node]:
             return [node["input"], node["lower"], node["upper"]]
         case "OPERATOR" if node["type"] in ("COMPARE_IN", "COMPARE_NOT_IN", "OPERATOR_COALESCE"):
             return [*node["children"]]
+        case "FUNCTION" if node["function_name"] == "list_value":
+            return list_arguments(node)
         case "CASE":
             return [*(check["then_expr"] for check in node["case_checks"]), node["else_expr"]]
         case "FUNCTION" if node["function_name"].lower() in ("nullif", "greatest", "least", "if"):

@@ -28,7 +28,6 @@ from plugins.transforms.expressions.binding import (
 )
 from plugins.transforms.expressions.inputs import (
     INTERVAL,
-    MAX_DIGITS,
     InputColumn,
     RowGroup,
     Signature,
@@ -43,10 +42,9 @@ MAX_EXPLAINED_ROWS = 50
 """The failed rows of a query that get DuckDB's own message. Each costs a query."""
 MAX_HALVINGS = 1000
 MAX_SIGNATURES = 1024
-_MAX_GUESSES = 27
-_NULL_GUESSES = (types.NULL, Type("timestamp"), types.TEXT)
+_MAX_GUESSES = 30
+_NULL_GUESSES = (Type("timestamp"), types.TEXT, Type("date"))
 """The types to try for a value that is null and has no type, because `year(NULL)` is ambiguous."""
-_AMBIGUOUS = "Could not choose a best candidate"
 _ROW_ERRORS = (duckdb.DataError, duckdb.InvalidInputException, duckdb.NotSupportedError, duckdb.BinderException)
 
 
@@ -113,8 +111,9 @@ class Evaluator:
             groups = group_rows(columns, count, errors, merges_nulls=True) if count else []
             if any(isinstance(self._find_query(cursor, group.signature), str) for group in groups):
                 groups = group_rows(columns, count, errors, merges_nulls=False)
+                self._refuse_unsuited_groups(cursor, columns, groups)
             for group in groups:
-                for index, (kind, values) in enumerate(self._evaluate_group(cursor, columns, group, errors)):
+                for index, (kind, values) in enumerate(self._evaluate_group(cursor, group, errors)):
                     for row, value in zip(group.rows, values, strict=True):
                         outputs[index][row] = value
                     if values.count(None) < len(values):
@@ -137,8 +136,7 @@ class Evaluator:
     def _build_fields(self, kinds: Sequence[Type], columns: Mapping[str, InputColumn]) -> list[Field]:
         if self._are_conditions:
             return [Field("", types.BOOLEAN)]
-        inputs = ([columns[name] for name in expression.inputs] for expression in self._expressions)
-        return [*map(_build_field, kinds, inputs)]
+        return [_build_field(*pair, columns) for pair in zip(kinds, self._expressions, strict=True)]
 
     @contextlib.contextmanager
     def _open_cursor(self) -> Iterator[duckdb.DuckDBPyConnection]:
@@ -163,24 +161,49 @@ class Evaluator:
         query = self._find_query(cursor, tuple(column.expected_type for column in columns.values()))
         if not isinstance(query, str):
             return query
-        is_open = _AMBIGUOUS in query and any(column.expected_type == types.NULL for column in columns.values())
-        if is_open or any(column.is_mixed_text for column in columns.values()):
+        if any(column.expected_type == types.NULL or column.is_mixed_text for column in columns.values()):
             return None
         raise Permanent(query, code="options")
+
+    def _refuse_unsuited_groups(
+        self, cursor: duckdb.DuckDBPyConnection, columns: Mapping[str, InputColumn], groups: Sequence[RowGroup]
+    ) -> None:
+        """Raise Permanent if the values confirm what the schema suggests: the expression is at fault, not a row."""
+        expected = tuple(column.expected_type for column in columns.values())
+        if not isinstance(self._find_query(cursor, expected), str):
+            return
+        queries = {group.signature: self._find_query(cursor, group.signature) for group in groups}
+        problems = {signature: query for signature, query in queries.items() if isinstance(query, str)}
+        if types.NULL not in expected and expected in problems:
+            raise Permanent(problems[expected], code="options")
+        if types.NULL in expected and all(isinstance(query, str) for query in self._queries.values()):
+            raise Permanent(next(iter(problems.values())), code="options")
 
     def _find_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
         if signature not in self._queries:
             if len(self._queries) >= MAX_SIGNATURES:
                 self._queries.clear()
             query = self._bind_expressions(cursor, signature)
-            if isinstance(query, str) and _AMBIGUOUS in query:
-                guesses = itertools.product(*(_NULL_GUESSES if kind == types.NULL else [kind] for kind in signature))
-                attempts = (
-                    self._bind_expressions(cursor, guess) for guess in itertools.islice(guesses, 1, _MAX_GUESSES)
-                )
+            if isinstance(query, str) and types.NULL in signature:
+                guesses = itertools.islice(self._iter_guesses(signature), _MAX_GUESSES)
+                attempts = (self._bind_expressions(cursor, guess) for guess in guesses)
                 query = next((attempt for attempt in attempts if not isinstance(attempt, str)), query)
             self._queries[signature] = query
         return self._queries[signature]
+
+    def _iter_guesses(self, signature: Signature) -> Iterator[Signature]:
+        """Yield the signature with types for its nulls: those of other rows, one for all, and one for each."""
+        nulls = [index for index, kind in enumerate(signature) if kind == types.NULL]
+        for other in self._queries.values():
+            if not isinstance(other, str):
+                guess = tuple(
+                    other.signature[index] if index in nulls else kind for index, kind in enumerate(signature)
+                )
+                if guess == other.signature:
+                    yield guess
+        for places in dict.fromkeys([tuple(nulls), *((index,) for index in nulls)]):
+            for guessed in _NULL_GUESSES:
+                yield tuple(guessed if index in places else kind for index, kind in enumerate(signature))
 
     def _bind_expressions(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
         cursor.register(TABLE, ArrowStream(_build_table([pa.nulls(0)] * len(signature), signature, 0)))
@@ -198,20 +221,11 @@ class Evaluator:
     # ---- evaluation
 
     def _evaluate_group(
-        self,
-        cursor: duckdb.DuckDBPyConnection,
-        columns: Mapping[str, InputColumn],
-        group: RowGroup,
-        errors: dict[int, str],
+        self, cursor: duckdb.DuckDBPyConnection, group: RowGroup, errors: dict[int, str]
     ) -> list[tuple[Type, list[Any]]]:
         """Return the type and the values of each result; nothing if the expressions do not suit these rows."""
         query = self._find_query(cursor, group.signature)
         if isinstance(query, str):
-            if (
-                group.signature == tuple(column.expected_type for column in columns.values())
-                and _AMBIGUOUS not in query
-            ):
-                raise Permanent(query, code="options")
             errors |= {row: query for row in group.rows if row not in errors}
             return []
         table = _build_table(group.arrays, query.signature, len(group.rows))
@@ -295,9 +309,14 @@ def _choose_type(seen: set[Type], values: Sequence[Any]) -> Type:
     return next(iter(seen)) if len(seen) == 1 else infer_type(values)
 
 
-def _build_field(kind: Type, inputs: Sequence[InputColumn]) -> Field:
+def _build_field(kind: Type, expression: Expression, columns: Mapping[str, InputColumn]) -> Field:
     """A result is inferred if one of its inputs is, so that a sink widens its column for a later value."""
-    if kind.precision == MAX_DIGITS and any(column.has_open_scale for column in inputs):
+    inputs = [columns[name] for name in expression.inputs]
+    if (
+        kind.kind == "decimal"
+        and expression.tree["class"] != "CAST"
+        and any(column.has_open_scale for column in inputs)
+    ):
         kind = types.DECIMAL
     return Field("", kind, inferred=not all(column.is_declared for column in inputs))
 

@@ -29,6 +29,8 @@ from plugins.files.reading.inference import infer_text_type
 
 MAX_DIGITS = 38
 """Of a decimal in DuckDB."""
+_MIN_DIGITS = 19
+"""Of a decimal whose type follows its value. With 18 or fewer, DuckDB would not widen a result."""
 INTERVAL = Type("interval")
 Signature = tuple[Type, ...]
 """The types of the inputs of a query, in order."""
@@ -60,7 +62,7 @@ class InputColumn(NamedTuple):
         own = self.field.type
         if own.children and _has_wide_decimal(own):
             return types.JSON
-        return Type("decimal", MAX_DIGITS) if self.has_open_scale else _WIDER_TYPES.get(own.kind, own)
+        return Type("decimal", _MIN_DIGITS) if self.has_open_scale else _WIDER_TYPES.get(own.kind, own)
 
     @property
     def has_open_scale(self) -> bool:
@@ -254,7 +256,8 @@ def _type_decimal(number: Decimal) -> tuple[Type, Decimal]:
     scale = max(0, -int(number.as_tuple().exponent)) if number.is_finite() else MAX_DIGITS + 1
     if scale > MAX_DIGITS or (number and number.adjusted() + 1 + scale > MAX_DIGITS):
         raise ValueError(f"{str(number)[:100]!r} is not a decimal of at most {MAX_DIGITS} digits")
-    return Type("decimal", MAX_DIGITS, scale), number
+    whole = _MIN_DIGITS if number.adjusted() < _MIN_DIGITS else MAX_DIGITS
+    return Type("decimal", min(whole + scale, MAX_DIGITS), scale), number
 
 
 def _parse_interval(text: str) -> tuple[int, int, int]:

@@ -3,7 +3,7 @@
 import functools
 import itertools
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from collect_node.plugin.options import InvalidOption
@@ -16,6 +16,7 @@ from plugins.transforms.expressions.trees import (
     get_literal_kind,
     iter_nodes,
     list_arguments,
+    list_tokens,
     map_children,
     parse_tree,
 )
@@ -90,6 +91,23 @@ def _check_text(text: str) -> None:
         raise InvalidExpression(*_TOO_LARGE)
     if not text.strip() or re.search("[\0\ud800-\udfff]", text):
         raise InvalidExpression("is empty or has an invalid character", "remove it")
+    if _has_case_in_operand(list_tokens(text)):
+        raise InvalidExpression("has a CASE between CASE and WHEN", "write the outer one as CASE WHEN ... = ... THEN")
+
+
+def _has_case_in_operand(tokens: Sequence[str]) -> bool:
+    """The parser copies the operand of a CASE for each WHEN, so 30 nested ones would fill the memory of the node."""
+    depth = 0
+    operand_depth = None
+    for previous, token in itertools.pairwise(["", *tokens]):
+        depth += (token in ("(", "[", "{")) - (token in (")", "]", "}"))
+        if token == "case" and previous != ".":  # noqa: S105 -- not a password
+            if operand_depth is not None:
+                return True
+            operand_depth = depth
+        elif token == "when" and previous != "." and depth == operand_depth:  # noqa: S105
+            operand_depth = None
+    return False
 
 
 def _check_node(node: Node, variables: frozenset[str], depth: int) -> Node:

@@ -1,6 +1,7 @@
 """Converts between SQL text and DuckDB's syntax trees, as `json_serialize_sql` gives them."""
 
 import functools
+import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -15,6 +16,7 @@ INPUT = "INPUT"
 CLOCK = "CLOCK"
 """Classes of our own, which binding replaces: the column `name`, and the start of the run as an `sql_type`."""
 _PREFIX = "SELECT "
+_TOKEN_START = re.compile(rb"[\w$\x80-\xff]+|.", re.DOTALL)
 _SEVERAL_EXPRESSIONS = (
     "is more than one expression",
     "remove the rest, such as a second statement, an alias or a clause. Combine conditions with AND",
@@ -45,6 +47,15 @@ def parse_tree(text: str) -> Node:
         raise InvalidExpression(*_SEVERAL_EXPRESSIONS)
     tree: Node = items[0]
     return tree
+
+
+def list_tokens(text: str) -> list[str]:
+    """List the first word or sign of each token in lower case. For a text in quotes, that is the quote."""
+    import duckdb
+
+    data = text.encode()
+    starts = (_TOKEN_START.match(data, offset) for offset, _ in duckdb.tokenize(text))
+    return [start[0].decode(errors="replace").lower() for start in starts if start]
 
 
 def _parse_select(text: str) -> Node:

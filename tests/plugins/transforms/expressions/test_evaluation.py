@@ -37,6 +37,10 @@ def build_csv_schema(**words: str) -> Schema:
         ("decimal(10,2)", Decimal("2.99"), "a * 3", "decimal(18,2)", Decimal("8.97")),
         ("decimal", Decimal("0.1234567890123456789012"), "a * 2", "decimal", Decimal("0.2469135780246913578024")),
         ("decimal(60,2)", Decimal("2.50"), "a + 1", "decimal", Decimal("3.50")),
+        ("decimal(38,0)", Decimal(3), "a = 2.6 OR a IN (2.6, 1) OR a BETWEEN 2.5 AND 2.6", "boolean", False),
+        ("decimal(38,0)", Decimal(3), "a + 0.25", "decimal(38,2)", Decimal("3.25")),
+        ("decimal(38,0)", None, "coalesce(a, 0.25)", "decimal(38,2)", Decimal("0.25")),
+        ("decimal", Decimal("2.555"), "CAST(a AS DECIMAL(9,2))", "decimal(9,2)", Decimal("2.56")),
         ("int8", 100, "a * 100", "int32", 10_000),
         ("uint32", 1, "a - 2", "int64", -1),
         ("uint64", 2**64 - 1, "a", "decimal(20,0)", Decimal(2**64 - 1)),
@@ -127,6 +131,8 @@ def test_records_without_a_schema_are_compared_by_their_own_types() -> None:
     assert "n is text" in letter.reason
     assert len(apply_options(records, where="TRY_CAST(n AS DOUBLE) > 9").records) == 3
     assert list_values(apply_options([{}], compute={"x": "year(day)"}), "x") == [None]
+    with pytest.raises(Permanent, match="2024-02-30"):
+        apply_options([{"day": "2024-01-01"}], where="CAST(day AS DATE) > DATE '2024-02-30'")
 
 
 def test_numbers_that_are_inferred_as_text_for_a_mask_are_still_numbers() -> None:

@@ -34,6 +34,10 @@ REFUSED = {
     "IS NULL": ("a = NULL", "NULL <> a"),
     "give the digits": ("a::numeric > 1", "CAST(a AS DECIMAL[]) IS NULL"),
     "age(current_date": ("age(a) > INTERVAL 1 DAY",),
+    "between CASE and WHEN": (
+        "CASE " * 12 + "a" + " WHEN 1 THEN 1 WHEN 2 THEN 2 END" * 12,
+        "'äöü' = CASE a.when + /* when */ {'when': 1}.x + CASE a WHEN 1 THEN 1 END WHEN 1 THEN 'x' END",
+    ),
     "is empty": ("", " ", "a = 1\0 AND b", "a = '\ud800'"),
     "too long": ("a + " * 200 + "1", "abs(" * 900 + "a" + ")" * 900, "a = '" + "x" * 20_000 + "'"),
 }
