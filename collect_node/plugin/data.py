@@ -166,6 +166,9 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
         hides: It masks or drops fields, so the task holds back new tables and columns.
         accepts_new_fields: It turns that off for its streams.
         run_fields: Fields of the result whose values differ from run to run. They never identify a row.
+        computed: A field of the result -> the fields of the input from which it is computed. Besides these, it may
+            depend only on the start of the run.
+        filters_by_time: Which records it keeps depends on the start of the run.
 
     """
 
@@ -176,6 +179,8 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
     hides: bool = False
     accepts_new_fields: bool = False
     run_fields: Sequence[str] = ()
+    computed: Mapping[str, Sequence[str]] = {}
+    filters_by_time: bool = False
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):

@@ -69,6 +69,26 @@ def check_streams(
             plugins.check_table(
                 "transform", table, f"{pointer}/transform/{index}", problems, placed=placed, usage=usage
             )
+    if source.captures_changes and not problems.items:
+        _check_time_filters(spec, plugins, problems)
+
+
+def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
+    """Refuse a filter on the time. A row gets too old without a change, so nothing would remove it from the copy."""
+    bound = [streams.bind_transform(plugins.registry, table) for table in streams.list_all_transforms(spec)]
+    named = [plugin.describe_names(options).stream for plugin, options in bound]
+    for stream in dict.fromkeys(["", *spec.streams, *named]):
+        tables = [*spec.transform, *streams.merge_stream_rules(spec, stream).transform]
+        steps = [streams.bind_transform(plugins.registry, table) for table in tables]
+        if (index := streams.find_time_filter(stream, steps)) is not None:
+            is_own = index >= len(spec.transform)
+            problems.add(
+                f"/streams/{escape_pointer(stream)}/transform" if is_own else f"/transform/{index}/where",
+                "a change stream cannot be filtered by now() or current_date, because no change would remove a row "
+                "that has become too old",
+                remedy="write a fixed date, such as DATE '2024-01-31', or repeat a full copy on a schedule",
+            )
+            return
 
 
 def _check_own_tables(

@@ -207,14 +207,31 @@ def trace_key_field(stream: str, field: str, source_type: types.Type, steps: Seq
     return field
 
 
-def list_run_fields(stream: str, steps: Sequence[_Step]) -> list[str]:
-    """List the fields whose values differ from run to run, under their names after the transforms."""
+def list_run_fields(stream: str, steps: Sequence[_Step], *, knows_start: bool = False) -> list[str]:
+    """List the fields whose values differ from run to run, under their names after the transforms.
+
+    `knows_start`: leave out those that can be computed again from the start of the run.
+    """
     fields = list[str]()
     for plugin, options in steps:
-        fields = [plugin.trace_key(options, stream, field, types.NULL) or field for field in fields]
         names = plugin.describe_names(options)
-        fields += names.run_fields if names.stream in ("", stream) else ()
+        derived = [name for name, inputs in names.computed.items() if not set(fields).isdisjoint(inputs)]
+        own = [name for name in names.run_fields if not (knows_start and name in names.computed)]
+        fields = [plugin.trace_key(options, stream, field, types.NULL) or field for field in fields]
+        if names.stream in ("", stream):
+            fields = [*dict.fromkeys([*fields, *derived, *own])]
     return fields
+
+
+def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
+    """Return the index of the first transform whose filter depends on the run, also through an earlier one's field."""
+    for index, (plugin, options) in enumerate(steps):
+        names = plugin.describe_names(options)
+        inputs = {name for option, name in names.uses if option == "where"}
+        depends_on_run = names.filters_by_time or not inputs.isdisjoint(list_run_fields(stream, steps[:index]))
+        if depends_on_run and names.stream in ("", stream):
+            return index
+    return None
 
 
 def choose_sink_key(

@@ -208,6 +208,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
                 *(name for name, value in self.set.items() if value in _RUN_VALUES),
                 *(name for name, expression in expressions.computed.items() if expression.reads_clock),
             ],
+            computed={name: expression.inputs for name, expression in expressions.computed.items()},
+            filters_by_time=any(condition.reads_clock for condition in expressions.conditions),
         )
 
     def trace_visible_field(self, name: str) -> str:

@@ -106,6 +106,23 @@ async def test_a_mirror_in_use_raises_no_false_alarm_and_is_repaired(task: Repli
         await task.client.get_task(found.companion)
 
 
+async def test_now_means_the_start_of_the_last_run(task: Replication) -> None:
+    await task.change_source(USERS.replace("12000", "9"))
+    steps = [
+        {"plugin": "fields", "where": "seen < now()", "compute": {"copied": "now()"}, "set": {"run": "{run}"}},
+        {"plugin": "fields", "compute": {"label": "upper(run)"}},
+    ]
+    await task.client.run({
+        "name": "users", "transform": steps,
+        "source": {"plugin": "sql", "url": task.source.url, "table": "users"},
+        "sink": {"plugin": "sql", "url": task.sink.url, "table": "users"},
+    })  # fmt: skip
+    await task.change_source("INSERT INTO users VALUES (0, '', now())")
+    assert (await task.client.diff("users")).state == "equal"
+    await change_sink(task, "UPDATE users SET copied = now() WHERE id = 9")
+    assert [row[1:] for row in list_rows(await task.client.diff("users"))] == [("changed", 9, "copied")]
+
+
 async def test_an_incremental_task_is_compared_after_its_transforms(task: Replication) -> None:
     await task.change_source(USERS)
     await task.client.store_secret("MASK", "a key of some length")

@@ -45,6 +45,8 @@ def compare_task(
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
+    where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
+    compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     last: Annotated[Flag, Parameter(help="Show the latest comparison instead of starting one.")] = False,
     yes: Yes = False,
     tenant: Tenant = None,
@@ -66,15 +68,16 @@ def compare_task(
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
     if last and (sink or stream or quick or repair or rate):
         raise UsageError("--last starts no comparison; give only the task")
-    if settings and not sink:
-        raise UsageError("--set needs a source and a sink; a task is compared as it was submitted")
+    if (settings or where or compute) and not sink:
+        option = "--set" if settings else "--where" if where else "--compute"
+        raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
     options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate)}
     if sink:
         from node.cli.copy.arguments import CopyArguments
         from node.cli.diff.addresses import compare_addresses
         from node.spec.companions import Comparison
 
-        arguments = CopyArguments(source=ref, sink=sink, tables=stream, settings=settings)
+        arguments = CopyArguments(source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute)
         comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes)
         return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)
 

@@ -160,6 +160,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     `copied_at`: when its last good run ended. `covered`: the ranges that it has collected. `dead_letters`: by stream.
     `created_ms`: its identity; see `TaskPast`. `request`: set in place of that for the two addresses of a copy.
     `copied_rows`: the rows that the last run of each full copy has written.
+    `load_ms`: the `PluginContext.load_time` of its last good run; 0 if that is unknown.
     """
 
     spec: bytes
@@ -177,6 +178,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     names: BoundNames | None = None
     created_ms: tuple[int, ...] = ()
     request: str | None = None
+    load_ms: int = 0
 
     @property
     def is_command(self) -> bool:

@@ -276,6 +276,8 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
         elif not subject.can_catch_up:
             state = "failing" if task.state == "scheduled" else task.state
             yield f"the task is {state}, so changes that it has not applied yet count as differences"
+    if result.remaining and rows.filters_by_time and not task.load_ms:
+        yield "the time of the copy is unknown, so now() in its filter means the start of this comparison"
     if result.newer and spec.incremental is not None and spec.incremental.start is not None:
         yield "the rows below incremental.start are counted among the newer ones"
     if result.kept:

@@ -36,6 +36,7 @@ class StreamRows:
     Attributes:
         key: The fields that identify a row after the transforms.
         ignored: The fields that differ from run to run.
+        filters_by_time: A filter depends on the start of the run.
         seeks: The source can read the rows with some values of `key`, without reading the others.
         rejected: The number of rows that the last reading could not convert or transform, and the first reason.
 
@@ -54,9 +55,15 @@ class StreamRows:
         self.plugins = plugins = subject.build_plugins(name)
         steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, name).transform]
         self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
-        self._transforms = create_transforms(plugins)
+        load_ms = subject.task.load_ms or plugins.job.load_ms  # now() means what it meant in the last run
+        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.job, load_ms=load_ms)))
         self.key: Sequence[str] = ()
-        self.ignored = streams.list_run_fields(plugins.stream or name, self._steps)
+        stream = plugins.stream or name
+        is_one_run = plugins.job.mode == "full" and plugins.spec.sink[index].get("mode", "replace") == "replace"
+        self.ignored = streams.list_run_fields(
+            stream, self._steps, knows_start=is_one_run and bool(subject.task.load_ms)
+        )
+        self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
         self.seeks = False
         self.rejected = (0, "")
         self.step = ""

@@ -281,6 +281,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
         state=task.get_state()[0],
         last_run=task.get_last_run_state(),
         copied_at=max(filter(None, ended), default=None),
+        load_ms=_find_load_time(task),
         generation=generation,
         streams={name: msgspec.structs.replace(state, source_state={}) for name, state in states.items()},
         known=merge.merge_seen_fields(task.facts, generation),
@@ -291,6 +292,14 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
         dead_letters=Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)),
         created_ms=(task.group.created_ms, *task.group.duplicate_created_ms),
     )
+
+
+def _find_load_time(task: TaskReader) -> int:
+    """Return when the last run began that has read the source with success; 0 if there is none."""
+    replays = {request.run for request in task.desired.requests if request.kind == "letters"}
+    facts = (merge.pick_run_fact(run.facts) for name, run in task.facts.runs.items() if name not in replays)
+    loaded = (fact for fact in facts if fact and (fact.state in ("succeeded", "partial") or fact.loaded))
+    return max((fact.load_ms or fact.started_ms for fact in loaded), default=0)
 
 
 def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:

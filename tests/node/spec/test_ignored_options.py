@@ -141,6 +141,28 @@ def test_an_option_without_effect_is_refused(pointer: str, ignored: dict[str, An
     make_checker().check_task_object(make_task(ignored | change))
 
 
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [{"where": "seen > now() - INTERVAL 1 DAY"}],
+        [{"where": "age < 9", "compute": {"age": "current_date - day"}, "stream": "orders"}],
+        [{"compute": {"today": "current_date"}}, {"compute": {"age": "today - day"}}, {"where": "age < 9"}],
+        [{"set": {"loaded": "{load_time}"}}, {"rename": {"loaded": "time"}}, {"where": "seen > time"}],
+    ],
+)
+def test_a_change_stream_is_not_filtered_by_the_time(steps: list[dict[str, Any]]) -> None:
+    transform = [{"plugin": "fields", **step} for step in steps]
+    source = {"plugin": "postgresql-changes", "url": "postgresql://me@example.org/shop"}
+    changes = {"mode": "incremental", "source": source, "sink": SQLITE | {"table": "{stream}"}}
+    for place in ({"transform": transform}, {"streams": {"order*": {"transform": transform}}}):
+        with pytest.raises(InvalidSpec) as refusal:
+            make_checker().check_task_object(changes | place)
+        assert "cannot be filtered by now()" in refusal.value.items[0].message
+    make_checker().check_task_object(make_task({"transform": transform}))
+    unfiltered = [step | {"where": "id > 1"} for step in transform]
+    make_checker().check_task_object(changes | {"transform": unfiltered})
+
+
 def test_a_bulk_submit_checks_each_line() -> None:
     checker = make_checker()
     checker.check_line(msgspec.json.encode(make_task(with_source(HTTP))))
