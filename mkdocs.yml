@@ -59,6 +59,7 @@ nav:
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
           - Python and notebooks: guides/python-and-notebooks.md
+          - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md

@@ -14,6 +14,7 @@ ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 JOBS = ("setup", "database-to-lake", "keep-up-to-date", "api-to-database", "files-to-database", "many-hosts")
 TUTORIALS = [
     *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
+    ["docs/guides/filter-compute-mask.md"],
     [f"docs/guides/{job}.md" for job in JOBS],
 ]
 """Pages that a reader follows from top to bottom, in one terminal."""

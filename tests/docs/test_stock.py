@@ -52,9 +52,9 @@ def test_each_block_is_run() -> None:
     assert Counter(each for each in kinds if each[1] not in {"sh", "toml", *OUTPUT_LANGUAGES}) == BLOCKS
 
 
-def test_each_task_of_a_tutorial_is_submitted() -> None:
+def test_each_task_of_a_tutorial_is_run() -> None:
     for text in (text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "toml")):
-        assert f"collect submit {text.split()[1]}" in TUTORIAL_COMMANDS
+        assert any(f"collect {command} {text.split()[1]}" in TUTORIAL_COMMANDS for command in ("submit", "copy"))
 
 
 def test_each_way_to_deploy_is_tried() -> None:
