@@ -4,9 +4,10 @@ A node offers each function of `[exec] functions` like a program, under a name t
 A task needs the offer with its own digest, so all of its rows are made by the same code.
 """
 
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
+from node.spec.streams import list_all_transforms
 from node.spec.tenant_grants import UPSTREAM, explain_grant
 
 DIGEST_MARK = "#"
@@ -19,6 +20,15 @@ def get_function_name(table: PluginTable) -> str | None:
 
 def format_offer(function: str, digest: str) -> str:
     return f"{function}{DIGEST_MARK}{digest}"
+
+
+def list_function_offers(spec: TaskSpec) -> set[str]:
+    """Return the offers that a node needs for the functions of a task."""
+    return {
+        format_offer(function, table.get("digest", ""))
+        for table in list_all_transforms(spec)
+        if (function := get_function_name(table))
+    }
 
 
 def pin_function(

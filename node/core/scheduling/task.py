@@ -23,7 +23,7 @@ from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
 from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
-from node.spec.functions import format_offer, get_function_name
+from node.spec.functions import list_function_offers
 from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
 from node.spec.streams import list_all_transforms
 from plugins.site_buffer import BUFFER_SINK
@@ -440,11 +440,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink if sink["plugin"] != BUFFER_SINK]
     plugins += [f"transform:{transform['plugin']}" for transform in transforms]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
-    plugins += [
-        PROGRAM_PREFIX + format_offer(function, table.get("digest", ""))
-        for table in transforms
-        if (function := get_function_name(table))
-    ]
+    plugins += [PROGRAM_PREFIX + offer for offer in list_function_offers(spec)] if transforms else []
     return TaskRequirements(
         plugins=frozenset(plugins),
         secrets=find_secret_names([spec.source, *spec.sink, *transforms]).union(list_connection_keys(spec)),

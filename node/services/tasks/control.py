@@ -69,6 +69,7 @@ from node.spec import credentials
 from node.spec.companions import is_companion
 from node.spec.connections import extract_identity, rebind_spec
 from node.spec.effective import decode_spec, drop_operational_options
+from node.spec.functions import list_function_offers
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.model import RequestBody
 from node.spec.streams import (
@@ -650,10 +651,10 @@ def _captures_changes(reader: TaskReader, registry: Registry) -> bool:
     return (registry.find_source(reader.effective.spec.source["plugin"]) or Source).captures_changes
 
 
-def _restart_capture(reader: TaskReader, start: StartRun) -> list[Command]:
-    """Replace the open run of a task that captures changes, if there is one.
+def _restart_open_run(reader: TaskReader, start: StartRun) -> list[Command]:
+    """Replace the open run, if there is one. It keeps the spec with which it began, and may never end.
 
-    That run may never end, and it keeps the spec with which it began. The new run continues from its position.
+    That is so if the task captures changes, or if the run needs code that the nodes no longer have.
     """
     task = reader.live_task
     for request in task.list_run_requests():
@@ -731,7 +732,7 @@ def _start_run(
         start = StartRun(run, accept_sink=options.accept_sink)
     if options.accept_new:
         start = msgspec.structs.replace(start, accepted=collect_bound_names(reader.live_task).held_back)
-    return commands + ((_restart_capture(reader, start) if restarts else []) or [start])
+    return commands + ((_restart_open_run(reader, start) if restarts else []) or [start])
 
 
 def _reload_task(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
@@ -929,14 +930,13 @@ def _replace_spec(reader: TaskReader, options: ControlOptions, run_key: str, reg
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
     starts_over = should_start_over(before, spec, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
+    edit = ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
     if starts_over and options.reload:
         _require_reloadable(reader, spec, registry)
-        return [ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)]
-    commands: list[Command] = [
-        ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)
-    ]
-    if _captures_changes(reader, registry):
-        commands += _restart_capture(reader, StartRun(name_run("run", reader, run_key)))
+        edit = ReplaceSpec(canonical, rescheduled=rescheduled, edited=True, cursor=None)
+    commands: list[Command] = [edit]
+    if _captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
+        commands += _restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
     return commands
 
 

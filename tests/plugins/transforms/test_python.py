@@ -334,21 +334,22 @@ def test_a_tenant_runs_no_function(route: Route) -> None:
         route.client.submit(spec)
 
 
-def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route) -> None:
+def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route, node: RunningNode) -> None:
     spec = route.build_spec("edited.py:run", **INCREMENTAL)
     route.client.run(spec)
     (route.root / "rates.py").write_text("RATE = 'two'\n")
     route.query("INSERT INTO a VALUES (4, 'new')")
+    stored = route.client.get_task(route.name).spec
+    assert stored is not None
+    with pytest.raises(ClientError, match="the code of edited"):
+        route.client.try_task(spec | {"transform": stored["transform"]})
+    facts = node.app.core.steward.leasing.node_facts
+    asyncio.run(wait_until(lambda: stored["transform"][0]["digest"] not in repr(facts)))
     route.client.start_run(route.name)
-    asyncio.run(wait_until(lambda: "collect task apply" in repr(route.client.get_task(route.name))))
+    asyncio.run(wait_until(lambda: "has other code" in str(route.client.get_task(route.name).reason)))
     assert route.read_copy() == [(1, "one"), (2, "one"), (3, "one")]
-    asyncio.run(wait_until(lambda: "would start over" in explain_refusal(route, spec)))
-    route.client.apply(spec, reload=True)
-    route.client.run(route.name, timeout=60)
-    assert route.read_copy() == [(1, "two"), (2, "two"), (3, "two"), (4, "two")]
-
-
-def explain_refusal(route: Route, spec: dict[str, Any]) -> str:
-    with pytest.raises(ClientError) as refusal:
+    with pytest.raises(ClientError, match="would start over"):
         route.client.apply(spec)
-    return str(refusal.value)
+    route.client.apply(spec, reload=True)
+    route.client.wait(route.name, timeout=60)
+    assert route.read_copy() == [(1, "two"), (2, "two"), (3, "two"), (4, "two")]
