@@ -129,10 +129,10 @@ def copy(
             child.send_arguments(words)
             return _report_result(child.wait("the same call continues the copy"), check=check)
         check_data(source, sink)
-        is_unfiltered = not (where or compute or transform or incremental or set)
         child = start()
         child.send_arguments(_build_words([child.address, *sinks], options))
-        return _report_result(send_data(child, source, limit=limit if is_unfiltered else None), check=check)
+        result = send_data(child, source, limit=limit, is_filtered=bool(where or compute or transform or set))
+        return _report_result(result, check=check)
 
 
 def read(

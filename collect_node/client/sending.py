@@ -1,8 +1,8 @@
 """Reads the caller's data once, and sends it to the child.
 
 The data is read in the caller's thread, so its exceptions reach the caller as they are. The child keeps the rows on
-disk until the END frame, and only then starts its run. So a failure here changes no destination, not even one that
-upserts, and a retry in the child reads the disk, never the iterable.
+disk, and starts its run only after the END frame. So a failure here changes no destination, not even one that upserts,
+and a retry in the child reads the disk, never the iterable. For a copy with a limit, see `ReceivingCopier`.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import inspect
 import pickle
 import sys
 import threading
-from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping, Sized
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 
 CHUNK_ROWS = 2000
 CHUNK_BYTES = 1 << 20
+MIN_FILTERED_ROWS = 200
+"""The sample against which the names in the filter of a copy with a limit are checked."""
+MAX_ROWS_AHEAD = 10_000
 POLL_INTERVAL = 0.2
 """Seconds after which a caller that waits for an asynchronous generator checks the child again."""
 _ACCEPTED = "an iterable of dicts, a DataFrame of pandas or Polars, or an object with the Arrow stream interface"
@@ -67,9 +70,14 @@ def check_data(data: object, sink: object) -> None:
         raise InvalidInput("source: this iterator has been read before, so its rows would be missing; create it again")
 
 
-def send_data(child: CopyProcess, data: object, *, limit: int | None) -> CopyResult:
-    """Send the data, or its first `limit` rows, and return the result. Raises InvalidInput and the data's errors."""
-    sender = _DataSender(child, data, limit=limit)
+def send_data(child: CopyProcess, data: object, *, limit: int | None, is_filtered: bool) -> CopyResult:
+    """Send the data, and return the result. Raises InvalidInput, and whatever the data raises.
+
+    `limit`: the rows that the copy writes at most. `is_filtered`: it may have to read more for that.
+    """
+    if limit is not None and is_filtered:
+        limit = None if isinstance(data, Sized) else max(limit, MIN_FILTERED_ROWS)
+    sender = _DataSender(child, data, pause_at=limit)
     try:
         with contextlib.suppress(ChannelClosed):
             sender.send_all()
@@ -82,17 +90,13 @@ def send_data(child: CopyProcess, data: object, *, limit: int | None) -> CopyRes
     return result
 
 
-class _LimitReached(Exception):
-    """The copy needs no more rows."""
-
-
 class _DataSender:
-    """Sends one source. `limit`: stop reading after this many rows."""
+    """Sends one source. `pause_at`: after this many rows, read more only when the child asks for them."""
 
-    def __init__(self, child: CopyProcess, data: Any, *, limit: int | None) -> None:
+    def __init__(self, child: CopyProcess, data: Any, *, pause_at: int | None) -> None:
         self._child = child
         self._data = data
-        self._limit = limit
+        self._pause_at = pause_at
         self._profiles: dict[str, ColumnProfile] = {}
         self._rows: list[Record] = []
         """The queued rows whose values the profiles have not seen yet."""
@@ -105,17 +109,19 @@ class _DataSender:
         """Send all rows and their schema. Raises ChannelClosed, InvalidInput, and whatever the data raises."""
         self._child.receive_frame()
         self._has_begun = True
-        with contextlib.suppress(_LimitReached):
-            if is_frame(self._data):
-                self._add_frame(self._data)
-            elif isinstance(self._data, Iterable):
-                for item in self._data:
-                    self._add_item(item)
-            else:
-                self._read_in_thread()
+        if is_frame(self._data):
+            self._add_frame(self._data)
+        elif isinstance(self._data, Iterable):
+            for item in self._data:
+                self._add_item(item)
+        else:
+            self._read_in_thread()
+        self._send_schema(FrameKind.END)
+
+    def _send_schema(self, kind: FrameKind) -> None:
         self._send_rows()
         schema = Schema(tuple(profile.choose_field(name) for name, profile in self._profiles.items()))
-        self._child.send_frame(FrameKind.END, msgspec.json.encode(schema))
+        self._child.send_frame(kind, msgspec.json.encode(schema))
 
     def mark_failed(self) -> None:
         """Keep another call from copying only the rest of an iterator."""
@@ -210,8 +216,10 @@ class _DataSender:
 
     def _count_rows(self, count: int) -> None:
         self._count += count
-        if self._limit is not None and self._count >= self._limit:
-            raise _LimitReached
+        if self._pause_at is not None and self._count >= self._pause_at:
+            self._send_schema(FrameKind.PAUSE)
+            self._child.receive_frame()
+            self._pause_at = self._count + min(self._count, MAX_ROWS_AHEAD)
 
     def _build_row_error(self, problem: str) -> InvalidInput:
         return InvalidInput(f"source: row {self._count + 1:,}: {problem}")

@@ -24,6 +24,8 @@ class FrameKind(enum.IntEnum):
         READY: The destinations were checked, so the caller may consume an iterable that it can read only once.
         ROWS: One pickled dict after another. Their values have only the classes of `collect_node.plugin.types`.
         TABLE: An Arrow IPC stream.
+        PAUSE: Sent instead of END by a copy with a limit, whose data may be endless. It has the `Schema` so far. The
+            child answers READY if it needs more rows.
         END: All rows were sent.
 
     """
@@ -31,7 +33,8 @@ class FrameKind(enum.IntEnum):
     READY = 0
     ROWS = 1
     TABLE = 2
-    END = 3
+    PAUSE = 3
+    END = 4
 
 
 def format_caller_address(descriptor: int) -> str:

@@ -1,6 +1,6 @@
 """Reads the rows that the caller of `collect_node.copy` has sent. Positions count rows.
 
-The folder has one file for each frame of `collect_node.schema.channel`, named by its number, and a `SentData`.
+The folder has one file for each frame of `collect_node.schema.channel`, named by its number, and `SentData` as JSON.
 """
 
 import asyncio
@@ -31,6 +31,8 @@ from collect_node.schema.channel import FrameKind
 from plugins.selection import RecordFilter, build_record_filter, check_field_exists
 
 MANIFEST = "manifest.json"
+POLL_INTERVAL = 0.01
+"""Seconds between two looks at the manifest."""
 SHARD_BYTES = 32 << 20
 """One worker reads this much in about the time that another needs to start."""
 
@@ -44,10 +46,16 @@ class SentPart(msgspec.Struct):
 
 
 class SentData(msgspec.Struct):
-    """The `schema` of all rows, and their `parts` in order."""
+    """The `schema` of the rows, and their `parts` in order. Unless it `is_complete`, the caller has more rows."""
 
     schema: Schema
     parts: list[SentPart]
+    is_complete: bool
+
+
+def locate_request(folder: Path, sent: SentData) -> Path:
+    """Return the file that the source creates to ask for the rows after these."""
+    return folder / f"wanted-{len(sent.parts)}"
 
 
 class CallerSourceOptions(PluginOptions, kw_only=True):
@@ -74,6 +82,8 @@ class CallerSource(Source[CallerSourceOptions]):
             check_field_exists(request.since.field, list(manifest.schema.index_fields()), "the data")
         wanted = min(request.hints.get("shards", 1), sum(part.size for part in manifest.parts) // SHARD_BYTES)
         count = 1 if request.needs_order else max(1, min(wanted, len(manifest.parts)))
+        if count == 1:
+            return [ShardPlan(key="0")]
         starts = list(itertools.accumulate((part.rows for part in manifest.parts), initial=0))
         bounds = [starts[len(manifest.parts) * index // count] for index in range(count + 1)]
         return [
@@ -82,10 +92,23 @@ class CallerSource(Source[CallerSourceOptions]):
         ]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        manifest = self._read_manifest()
+        position = context.resume
+        while True:
+            manifest = self._read_manifest()
+            async for batch in self._read_parts(manifest, context, position):
+                yield batch
+                position = batch.end
+            if manifest.is_complete:
+                return
+            locate_request(Path(self.options.folder), manifest).touch()
+            while self._read_manifest() == manifest:
+                await asyncio.sleep(POLL_INTERVAL)
+
+    async def _read_parts(
+        self, manifest: SentData, context: CollectContext, position: int | None
+    ) -> AsyncIterator[Batch]:
         schema = manifest.schema if context.accepts_columns else _declare_floats(manifest.schema)
         selection = build_record_filter(context)
-        position = context.resume
         if not manifest.parts and schema.fields:
             yield Batch("", [], position, position, schema=schema)
         starts = itertools.accumulate((part.rows for part in manifest.parts), initial=0)

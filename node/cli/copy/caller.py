@@ -19,7 +19,8 @@ from node.cli.copy.messages import CopyFailed
 from node.cli.failures import UsageError
 from node.spec.streams import list_all_transforms
 from plugins.caller.sink import POLL_INTERVAL, SENDING, encode_part, read_outbox
-from plugins.caller.source import MANIFEST, SentData, SentPart
+from plugins.caller.source import MANIFEST, SentData, SentPart, locate_request
+from state.storage.durable import replace_file
 
 MAX_NAMED_TABLES = 20
 
@@ -64,33 +65,77 @@ class _Channel:
         self._socket.close()
 
 
-class ReceivingCopier(Copier):
-    """Checks the destinations, then receives all rows, and only then changes anything."""
+class _CallerCopier(Copier):
+    """Uses the socket in a background task, whose failure ends the copy."""
+
+    _channel: _Channel
+    _transfer: asyncio.Task[None] | None = None
+
+    async def copy(self) -> None:
+        self._channel = _Channel(self._job.channel)
+        try:
+            await super().copy()
+            await self._finish_transfer()
+        finally:
+            if self._transfer is not None:
+                self._transfer.cancel()
+                await asyncio.gather(self._transfer, return_exceptions=True)
+            self._channel.close()
+
+    async def _finish_transfer(self) -> None:
+        """Called when the run has succeeded and the node has stopped."""
+
+    def _find_fatal_error(self, task: Task, errors: list[tuple[str, str]]) -> CopyFailed | None:
+        if self._transfer is not None and self._transfer.done():
+            self._transfer.result()
+        return super()._find_fatal_error(task, errors)
+
+
+class ReceivingCopier(_CallerCopier):
+    """Checks the destinations, then receives all rows, and only then starts the run.
+
+    With a limit, the data may be endless. The run then starts with the first rows, and its source asks for more. That
+    is left out if rows may be dropped and the sink adds to its result, because the first rows would be visible before
+    the caller's generator has had its chance to fail.
+    """
 
     async def _prepare_run(self) -> None:
         await super()._prepare_run()
-        folder = self._job.scratch
-        channel = _Channel(self._job.channel)
-        parts: list[SentPart] = []
-        try:
-            await channel.send_frame(FrameKind.READY)
-            while (frame := await channel.receive_frame())[0].kind is not FrameKind.END:
-                (folder / str(len(parts))).write_bytes(frame[1])
-                parts.append(frame[0])
-        finally:
-            channel.close()
-        schema = msgspec.json.decode(frame[1], type=Schema)
-        (folder / MANIFEST).write_bytes(msgspec.json.encode(SentData(schema, parts)))
+        sent = SentData(Schema(), [], is_complete=False)
+        await self._receive_rows(sent)
+        while not sent.is_complete and self._job.adds_records and self._job.task.spec.transform:
+            await self._receive_rows(sent)
+        self._store_manifest(sent)
+        self._transfer = asyncio.create_task(self._answer_requests(sent))
+
+    async def _answer_requests(self, sent: SentData) -> None:
+        while not sent.is_complete:
+            if locate_request(self._job.scratch, sent).exists():
+                await self._receive_rows(sent)
+                self._store_manifest(sent)
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def _receive_rows(self, sent: SentData) -> None:
+        """Store the frames up to the next PAUSE or END, and add them to `sent`."""
+        await self._channel.send_frame(FrameKind.READY)
+        while True:
+            part, payload = await self._channel.receive_frame()
+            if part.kind in (FrameKind.PAUSE, FrameKind.END):
+                sent.schema = msgspec.json.decode(payload, type=Schema)
+                sent.is_complete = part.kind is FrameKind.END
+                return
+            (self._job.scratch / str(len(sent.parts))).write_bytes(payload)
+            sent.parts.append(part)
+
+    def _store_manifest(self, sent: SentData) -> None:
+        replace_file(self._job.scratch / MANIFEST, msgspec.json.encode(sent))
 
 
-class SendingCopier(Copier):
+class SendingCopier(_CallerCopier):
     """Sends the rows while it reads them if their types are certain, and otherwise when the run has succeeded."""
 
     _is_running = True
-
-    @property
-    def _folder(self) -> Path:
-        return self._job.scratch
+    _has_succeeded = False
 
     async def copy(self) -> None:
         if not self._is_replayable or self._is_incremental:
@@ -98,17 +143,12 @@ class SendingCopier(Copier):
                 "read() keeps no rows and no cursor, so it cannot take messages from a queue or read incrementally; "
                 "copy() the source into a table, and read that"
             )
-        channel = _Channel(self._job.channel)
-        has_succeeded = asyncio.Event()
-        sending = asyncio.create_task(self._send_parts(channel, has_succeeded))
-        try:
-            await super().copy()
-            has_succeeded.set()
-            await sending
-        finally:
-            sending.cancel()
-            await asyncio.gather(sending, return_exceptions=True)
-            channel.close()
+        await super().copy()
+
+    async def _finish_transfer(self) -> None:
+        assert self._transfer is not None
+        self._has_succeeded = True
+        await self._transfer
 
     async def _prepare_run(self) -> None:
         if len(self._streams) > 1:
@@ -119,6 +159,7 @@ class SendingCopier(Copier):
                 f"call read() for each, as with table={self._streams[0].name!r}"
             )
         await super()._prepare_run()
+        self._transfer = asyncio.create_task(self._send_parts())
 
     async def _wait_for_run(self) -> tuple[Task, str]:
         try:
@@ -129,7 +170,7 @@ class SendingCopier(Copier):
     def _release_sink(self) -> None:
         """Keep the sink from waiting for the caller, so that the node can stop."""
         self._is_running = False
-        (self._folder / SENDING).unlink(missing_ok=True)
+        (self._job.scratch / SENDING).unlink(missing_ok=True)
 
     def _has_one_schema(self) -> bool:
         """Check whether all rows have the columns of the first. Several files, or a function, may give others."""
@@ -140,33 +181,33 @@ class SendingCopier(Copier):
         is_declarative = all(table["plugin"] == "fields" for table in list_all_transforms(spec))
         return source.declares_fields and is_single and is_declarative
 
-    async def _send_parts(self, channel: _Channel, has_succeeded: asyncio.Event) -> None:
+    async def _send_parts(self) -> None:
         has_one_schema = self._has_one_schema()
         while True:
-            outbox = read_outbox(self._folder)
-            if has_succeeded.is_set() or (has_one_schema and outbox.parts and not outbox.may_change):
+            outbox = read_outbox(self._job.scratch)
+            if self._has_succeeded or (has_one_schema and outbox.parts and not outbox.may_change):
                 break
             await asyncio.sleep(POLL_INTERVAL)
         if self._is_running:
-            (self._folder / SENDING).touch()
+            (self._job.scratch / SENDING).touch()
         try:
-            await self._send_part(channel, None, outbox.columns)
+            await self._send_part(None, outbox.columns)
             sent = 0
-            while sent < (parts := read_outbox(self._folder).parts) or not has_succeeded.is_set():
+            while sent < (parts := read_outbox(self._job.scratch).parts) or not self._has_succeeded:
                 if sent < parts:
-                    await self._send_part(channel, self._folder / str(sent), outbox.columns)
+                    await self._send_part(self._job.scratch / str(sent), outbox.columns)
                     sent += 1
                 else:
                     await asyncio.sleep(POLL_INTERVAL)
-            await channel.send_frame(FrameKind.END)
+            await self._channel.send_frame(FrameKind.END)
         finally:
             self._release_sink()
 
-    async def _send_part(self, channel: _Channel, path: Path | None, columns: list[str]) -> None:
+    async def _send_part(self, path: Path | None, columns: list[str]) -> None:
         try:
             payload, rows = await asyncio.to_thread(encode_part, path, columns)
         except (ValueError, CollectError) as error:
             raise CopyFailed(f"source: {error}; call read() again", "schema-changed") from None
-        await channel.send_frame(FrameKind.TABLE, payload, rows)
+        await self._channel.send_frame(FrameKind.TABLE, payload, rows)
         if path is not None:
             await asyncio.to_thread(path.unlink)

@@ -107,6 +107,15 @@ async def test_an_asynchronous_generator_of_rows_and_tables_is_copied_incrementa
     assert read_lines("lake/data") == [(1, 1), (2, 2), (3, "inf"), (4, "inf")]
 
 
+def test_a_limit_ends_an_endless_generator() -> None:
+    rows = ({"id": number} for number in itertools.count())
+    copy(rows, "shop.db", sink_table="first", key="id", limit=3)
+    assert next(rows) == {"id": 3}
+    copy(rows, "shop.db", sink_table="rare", where="id % 1000 = 0", transform=lambda row: {"n": -row["id"]}, limit=3)
+    assert select_rows("SELECT id FROM first ORDER BY id") == [(0,), (1,), (2,)]
+    assert select_rows("SELECT n FROM rare") == [(-1000,), (-2000,), (-3000,)]
+
+
 def read_lines(folder: str) -> list[tuple[Any, ...]]:
     lines = (line for path in Path(folder).glob("*.jsonl") for line in path.read_text().splitlines())
     return sorted(tuple(json.loads(line).values()) for line in lines)
