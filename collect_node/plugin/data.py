@@ -131,6 +131,8 @@ class Batch(msgspec.Struct):
         schema: The types and the key, as far as the source knows them. A batch with a schema, no records and
             `end == start` announces an empty stream, so that sinks create or empty its table.
         change: Set by a source that `captures_changes`.
+        removes: Only for a sink that `removes_rows`. The records have only the key, and their rows must go. The batch
+            ends where it starts.
         origins: Only between the node and a transform that `tracks_origins`; see there.
 
     """
@@ -146,6 +148,7 @@ class Batch(msgspec.Struct):
     schema: Schema = Schema()
     change: ChangeStep | None = None
     origins: Sequence[int] | None = None
+    removes: bool = False
 
 
 def list_batch_fields(batch: Batch) -> list[str]:
@@ -165,6 +168,7 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
         outputs: Fields of the result that the options name. They are never held back.
         hides: It masks or drops fields, so the task holds back new tables and columns.
         accepts_new_fields: It turns that off for its streams.
+        keeps_rows: It makes exactly one record of each that it does not reject.
         run_fields: Fields of the result whose values differ from run to run. They never identify a row.
         computed: A field of the result -> the fields of the input from which it is computed. Besides these, it may
             depend only on the start of the run.
@@ -178,6 +182,7 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Sequence[str] = ()
     hides: bool = False
     accepts_new_fields: bool = False
+    keeps_rows: bool = False
     run_fields: Sequence[str] = ()
     computed: Mapping[str, Sequence[str]] = {}
     filters_by_time: bool = False
@@ -348,6 +353,8 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
             stored one has a higher value there.
         changes: The source `captures_changes`. Its run may never end, so records should become visible at each commit.
             In mode "upsert", each batch has its own key.
+        reports_deletes: The source `compares_runs`, so a record whose `_change` is "delete" stands for a row that is
+            gone. From any other source, that field is an ordinary column.
 
     """
 
@@ -365,6 +372,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     mixes_streams: bool = False
     version_field: str = ""
     changes: bool = False
+    reports_deletes: bool = False
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -47,6 +47,7 @@ from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
 from plugins.files.reading.casts import get_domain
 from plugins.transforms.expressions.syntax import Expressions, parse_expressions
+from plugins.transforms.hash_texts import list_hash_texts
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.nesting import (
     flatten_record,
@@ -204,6 +205,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
             optional=self.optional,
             outputs=[*outputs, *self.compute, *self.set],
             hides=bool(self.mask or self.drop or self.keep),
+            keeps_rows=not expressions.conditions,
             run_fields=[
                 *(name for name, value in self.set.items() if value in _RUN_VALUES),
                 *(name for name, expression in expressions.computed.items() if expression.reads_clock),
@@ -328,7 +330,8 @@ class FieldsTransform(Transform[FieldsOptions]):
         copied = [name for name in options.types if name not in options.compute and options.get_new_name(name)]
         self._types = {name: options.types[name] for name in copied}
         """The casts of the result. That of a field which is replaced or dropped is only for the expressions."""
-        self._changes = {name: self._build_change(name) for name in self._types | options.mask}
+        self._changes = [*(self._types | options.mask)]
+        self._choose_change = functools.lru_cache(maxsize=1024)(self._build_change)
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
         self._hidden_names = {*options.mask, *options.drop}
@@ -355,7 +358,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             values = self._change_column(name, column.values, column.field, cast, target, is_masked=False)
         return column._replace(values=values, field=Field(name, target))
 
-    def _build_change(self, name: str) -> ColumnTransform:
+    def _build_change(self, name: str, field: Field | None) -> ColumnTransform:
         """Build the cast of a field, followed by its mask."""
         options = self.options
         steps = list[ColumnTransform]()
@@ -364,14 +367,15 @@ class FieldsTransform(Transform[FieldsOptions]):
         if name in options.mask:
             if word:
                 steps.append(lambda values: [_to_json_or_error(value) for value in values])
+            if options.mask[name] == "hash":
+                hashed = Field(name, parse_type(word)) if word else field
+                steps.append(lambda values: list_hash_texts(values, hashed))
             steps.append(build_masker(options.mask[name], options.mask_key))
         elif word == "number":
             steps.append(convert_to_floats)
-        return lambda values: functools.reduce(lambda result, step: step(result), steps, values)
-
-    def _choose_change(self, name: str, field: Field | None) -> ColumnTransform:
-        """Return the cast and the mask of a field."""
-        return _accept_booleans(self._changes[name], self._types.get(name), field)
+        return _accept_booleans(
+            lambda values: functools.reduce(lambda result, step: step(result), steps, values), word, field
+        )
 
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):

@@ -1,6 +1,6 @@
 """Gives typed values one JSON form for each type. Casts and masks work on this form.
 
-A hash is computed from the text of a value. So it must not matter which source has read the value, nor whether it
+They use the text of a value. So it must not matter which source has read the value, nor whether it
 arrives as text, as a Python object or in an Arrow column:
 
     decimal(p,s)    12.50, with the digits of its scale and without an exponent

@@ -75,6 +75,7 @@ class SchemaTransform(Transform[SchemaOptions]):
             optional=[name for name in options.fields if name not in options.required],
             outputs=options.fields,
             accepts_new_fields=options.new_fields == "evolve",
+            keeps_rows=True,
         )
 
     @staticmethod

@@ -184,16 +184,17 @@ def test_a_cast_of_an_untyped_source_keeps_the_order_of_the_fields() -> None:
 @pytest.mark.parametrize(
     ("word", "value", "text"),
     [
-        ("decimal(10,2)", Decimal("12.50"), "12.50"),
+        ("decimal(10,2)", Decimal("12.50"), "12.5"),
         ("decimal(18,0)", Decimal(17), "17"),
         ("decimal(20,9)", Decimal("1E-9"), "0.000000001"),
-        ("list<decimal(10,2)>", [Decimal("1.50")], "[1.50]"),
+        ("list<decimal(10,2)>", [Decimal("1.50")], "[1.5]"),
         ("float32", 1.100000023841858, "1.1"),
         ("time", dt.time(10, 0, 0, 500000), "10:00:00.5"),
         ("time(ms)", dt.time(10, 0, 0, 500000), "10:00:00.5"),
         ("duration", dt.timedelta(hours=26), "26:00:00"),
         ("boolean", True, "true"),
-        ("timestamp", dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00Z"),
+        ("timestamp", dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00"),
+        ("text", "1.10", "1.10"),
         ("binary", b"\xff", "/w=="),
         ("json", JsonText('{"a": 1.50}'), '{"a":1.5}'),
         ("json", JsonText('"a"'), "a"),
@@ -211,10 +212,10 @@ def test_a_value_has_one_hash_from_every_source(word: str, native: Any, value: A
 
 
 @pytest.mark.parametrize("value", [12.5, "12.5", "12.50", Decimal("12.5")])
-def test_a_decimal_is_hashed_with_the_digits_of_its_scale(value: Any) -> None:
+def test_a_decimal_is_hashed_without_trailing_zeros(value: Any) -> None:
     schema = Schema((Field("a", parse_type("decimal(10,2)")),))
     result = apply_typed({"mask": {"a": "hash"}, "mask_key": "k"}, schema, [{"a": value}])
-    assert result.records == [{"a": hmac.new(b"k", b"12.50", hashlib.sha256).hexdigest()}]
+    assert result.records == [{"a": hmac.new(b"k", b"12.5", hashlib.sha256).hexdigest()}]
 
 
 def test_typed_and_plain_documents_have_one_hash() -> None:

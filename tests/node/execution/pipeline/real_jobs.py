@@ -70,19 +70,28 @@ class RealTask:
         registry = Registry.from_entry_points()
         registry.add("transform", "opaque", OpaqueTransform)
         self._spec = msgspec.json.encode(msgspec.convert(spec, TaskSpec))
-        self._name = uuid.uuid5(uuid.NAMESPACE_URL, str(folder)).hex
+        self._name = uuid.uuid5(uuid.NAMESPACE_URL, f"{folder} {spec.get('name')}").hex
         self._host = PluginHost(
             registry=registry,
             roots=FolderRoots({"default": folder}),
-            secrets=Secrets(None, {}),
+            secrets=Secrets(None, {"COLLECT_SECRET_MASK": "key"}),
             metrics=PluginCounters().get_metrics,
             log=lambda *_, **__: None,
         )
 
     async def run_shard(self, **fields: Any) -> JobReport:
         """Continue the shard where its sink is, until the source has no more."""
-        key = JobKey(self._name, "run", "shard", "0")
-        job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), mode="incremental", **fields)
+        return await self._run_job("shard", mode="incremental", **fields)
+
+    async def run_solo(self) -> JobReport:
+        """Collect and publish a full run."""
+        planned = await self._run_job("plan", replaces=True)
+        [plan] = planned.plans
+        return await self._run_job("solo", replaces=True, plan=plan, schema=planned.schema)
+
+    async def _run_job(self, kind: Any, **fields: Any) -> JobReport:
+        key = JobKey(self._name, "run", kind, "0")
+        job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields)
         reports: list[JobReport] = []
         await JobRun(JobPlugins(job, self._host), self._host, reports.append).run()
         return msgspec.structs.replace(
