@@ -19,6 +19,7 @@ class SiteBufferOptions(PluginOptions, kw_only=True):
     generation: int = 0
     traits: SinkTraits = SinkTraits()
     deletes_rows: bool = False
+    keeps_rows: bool = False
 
 
 class SiteBufferSink(Sink[SiteBufferOptions]):

@@ -387,6 +387,8 @@ class Sink(Plugin[OptionsT]):
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
         mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`.
+        removes_rows: In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
+            "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`.
         stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         separates_sites: It honours `PluginContext.site`. A sink that can replace or mirror needs it to be used by a
@@ -400,6 +402,7 @@ class Sink(Plugin[OptionsT]):
     refuses_at_commit: ClassVar[bool] = False
     upserts_by_default: ClassVar[bool] = True
     mirrors_changes: ClassVar[bool] = False
+    removes_rows: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     separates_sites: ClassVar[bool] = False

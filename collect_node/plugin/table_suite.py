@@ -279,6 +279,39 @@ async def _check_absent_rows(driver: SinkDriver) -> None:
     driver.expect_rows({1: 1, 2: 2}, "an upsert without on_delete keeps absent rows")
 
 
+async def _remove_rows(driver: SinkDriver, keys: Sequence[int], rows: Mapping[int, int]) -> None:
+    """Publish a run that removes some rows and then writes others."""
+    removal = replace(_build_batch([{"id": key} for key in keys], build_schema(_KEY, id="int64")), removes=True)
+    run = driver.begin_run()
+    await driver.write_shard(run, [removal], *([[_build_batch(_build_rows(rows))]] if rows else []))
+    await driver.publish_run(run)
+
+
+async def _check_removed_rows(driver: SinkDriver) -> None:
+    if not driver.target.sink.removes_rows:
+        return  # the node warns
+    await driver.load(_build_rows({1: 1, 2: 1, 3: 1}))
+    await _remove_rows(driver, [1, 2, 9], {2: 2})
+    driver.expect_rows({2: 2, 3: 1}, "a batch that `removes` deletes its rows, even without on_delete")
+    await _remove_rows(driver, [3], {})
+    driver.expect_rows({2: 2}, "a run may do nothing but remove rows")
+    await driver.load(
+        [{"id": 2, "v": 3, CHANGE: "delete"}], schema=build_schema(_KEY, id="int64", v="int64", _change="text")
+    )
+    driver.expect_rows({2: 3}, "a column of the source that is named _change deletes nothing")
+
+
+async def _check_marked_removal(driver: SinkDriver) -> None:
+    if not driver.target.sink.removes_rows or "soft_delete" in driver.target.refuses:
+        return
+    driver.options = {"on_delete": "soft_delete"}
+    await driver.load(_build_rows({1: 1, 2: 1, 3: 1}))
+    await _remove_rows(driver, [1, 2, 9], {2: 2})
+    driver.expect_rows({1: 1, 2: 2, 3: 1}, "soft_delete keeps removed rows")
+    marked = [row["id"] for row in driver.target.read_table(TABLE) if row.get("_deleted_at")]
+    assert marked == [1], f"soft_delete marks the removed row, not {marked}"
+
+
 async def _check_soft_delete(driver: SinkDriver) -> None:
     driver.options = {"on_delete": "soft_delete"}
     is_refused = "soft_delete" in driver.target.refuses
@@ -334,6 +367,23 @@ async def _check_foreign_rows(driver: SinkDriver) -> None:
     with _expect_error("table-taken"):
         await driver.load(_build_rows({1: 1}), "replace")
     driver.expect_rows({9: 9}, "a run must not replace rows that the task has not written")
+
+
+async def _check_foreign_removal(driver: SinkDriver) -> None:
+    driver.target.create_table(TABLE, _SCHEMA, _build_rows({9: 9}))
+    if driver.target.sink.removes_rows and await driver.upsert_user_table(_build_rows({1: 1}), _SCHEMA):
+        await _remove_rows(driver, [9], {})
+        driver.expect_rows({1: 1, 9: 9}, "a batch that `removes` must not delete rows that the task has not written")
+
+
+async def _check_required_removal(driver: SinkDriver) -> None:
+    if not driver.target.column_types:
+        return
+    fields = tuple(replace(field, nullable=False) for field in _SCHEMA.fields)
+    driver.target.create_table(TABLE, Schema(fields, _KEY), [])
+    if driver.target.sink.removes_rows and await driver.upsert_user_table(_build_rows({1: 1, 2: 1}), _SCHEMA):
+        await _remove_rows(driver, [1], {})
+        driver.expect_rows({2: 1}, "a removal needs no values for the columns that are NOT NULL")
 
 
 async def _check_other_columns(driver: SinkDriver) -> None:
@@ -440,10 +490,14 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "keeping_mirror": _check_keeping_mirror,
     "absent_rows": _check_absent_rows,
     "soft_delete": _check_soft_delete,
+    "removed_rows": _check_removed_rows,
+    "marked_removal": _check_marked_removal,
     "held_deletes": _check_held_deletes,
     "erasure": _check_erasure,
     "empty_stream": _check_empty_stream,
     "foreign_rows": _check_foreign_rows,
+    "foreign_removal": _check_foreign_removal,
+    "required_removal": _check_required_removal,
     "other_columns": _check_other_columns,
     "repair": _check_repair,
     "upsert_then_replace": _check_upsert_then_replace,

@@ -85,6 +85,14 @@ def build_foreign_rows_error(place: str) -> Permanent:
     return Permanent(f"{problem}; choose another table, or empty this one and retry", code="table-taken")
 
 
+def explain_kept_rows(place: str) -> str:
+    """Return the warning of a sink that ignores a batch that `removes`. `place`: such as "table 'orders'"."""
+    return (
+        f"{place} has rows from elsewhere, so rows that the transforms now drop were not deleted from it; give the "
+        'task a table of its own, or set on_delete = "keep" in the sink'
+    )
+
+
 def merge_fields(first: Iterable[Field], second: Iterable[Field], fold_case: Callable[[str], str] = str) -> list[Field]:
     """Return columns that hold the rows of two tables. A field that has had no value so far gets no column.
 

@@ -27,11 +27,13 @@ class AssignedSink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     - `traits`: what the plugin can do.
     - `deletes_rows`: an upsert removes or marks the rows that the source no longer has.
+    - `keeps_rows`: it also keeps the rows that have left the filter of the task.
     - `mode`, `key`: as in the task file.
     """
 
     traits: SinkTraits = SinkTraits()
     deletes_rows: bool = False
+    keeps_rows: bool = False
     mode: str = ""
     key: list[str] = []
 

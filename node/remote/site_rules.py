@@ -11,6 +11,7 @@ from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.remote.deliveries import SiteRun
 from node.spec import streams
+from node.spec.effective import keeps_rows
 from plugins.encoding.batches import append_constant
 from plugins.registry import PluginRegistry
 
@@ -122,6 +123,8 @@ class SiteRules:
     def check_batch(self, run: SiteRun, batch: Batch) -> None:
         if batch.change is not None and not run.changes:
             raise _build_refusal("changes")
+        if batch.removes and not self._may_remove_rows(run):
+            raise _build_refusal("removing rows")
         if batch.records or batch.schema.fields or (batch.change and batch.change.action):
             if not (run.stream or self._label):
                 self._check_stream(batch.stream)
@@ -132,6 +135,11 @@ class SiteRules:
             names -= {SITE, *(_CHANGE_FIELDS if self._source.captures_changes or self._source.compares_runs else ())}
             for stream in {run.stream or self._label or batch.stream, run.stream or batch.stream}:
                 self._check_fields(stream, names)
+
+    def _may_remove_rows(self, run: SiteRun) -> bool:
+        table = self._spec.sink[0]
+        is_upsert = run.mode == "upsert" and not run.changes
+        return is_upsert and self._registry.get_sink_traits(table).removes_rows and not keeps_rows(table)
 
     def name_stream(self, run: SiteRun, batch: Batch) -> Batch:
         """Give a batch the stream that was checked, if the sink chooses a table by the stream of the batch."""

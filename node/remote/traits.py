@@ -5,7 +5,7 @@ import msgspec
 from collect_node.plugin import Flushable, RoutesChanges, SinkTraits, WritesFiles
 from collect_node.schema.sites import AssignedSink, Assignment
 from collect_node.schema.spec import PluginTable
-from node.spec.effective import deletes_rows
+from node.spec.effective import deletes_rows, keeps_rows
 from plugins.registry import PluginRegistry
 from plugins.site_buffer import BUFFER_SINK
 
@@ -15,6 +15,7 @@ def describe_sink(table: PluginTable, registry: PluginRegistry) -> AssignedSink:
     return AssignedSink(
         traits=registry.get_sink_traits(table),
         deletes_rows=deletes_rows(table),
+        keeps_rows=keeps_rows(table),
         mode=table.get("mode", ""),
         key=table.get("key", []),
     )
@@ -24,7 +25,7 @@ def build_buffer_table(assignment: Assignment) -> PluginTable:
     """Return the only sink of the site's task."""
     sink = assignment.sink
     traits = msgspec.json.decode(msgspec.json.encode(_derive_buffer_traits(sink.traits)))  # with lists, as in a file
-    given = {"deletes_rows": sink.deletes_rows, "mode": sink.mode, "key": sink.key}
+    given = {"deletes_rows": sink.deletes_rows, "keeps_rows": sink.keeps_rows, "mode": sink.mode, "key": sink.key}
     return {
         "plugin": BUFFER_SINK,
         "task": assignment.task,
@@ -47,6 +48,7 @@ def _derive_buffer_traits(sink: SinkTraits) -> SinkTraits:
         typed=sink.typed,
         upserts_by_default=sink.upserts_by_default,
         mirrors_changes=sink.mirrors_changes,
+        removes_rows=sink.removes_rows,
         stages_runs=sink.stages_runs,
         separates_streams=True,
     )

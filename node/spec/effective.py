@@ -228,6 +228,11 @@ def deletes_rows(sink: PluginTable) -> bool:
     return sink.get("on_delete") not in (None, "keep")
 
 
+def keeps_rows(sink: PluginTable) -> bool:
+    """Check whether the user wants an upsert to keep even the rows that have left the filter of the task."""
+    return bool(sink.get("keeps_rows")) if sink["plugin"] == BUFFER_SINK else sink.get("on_delete") == "keep"
+
+
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
     """Return the options of a plugin, without those that do not affect the result."""
     table = {name: value for name, value in table.items() if name != "placement"} if "placement" in table else table

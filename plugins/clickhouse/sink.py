@@ -97,7 +97,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, Repairable):
     modes = frozenset({"upsert", "append", "replace"})
     operational_options = LOGIN | {"timeout"}
     defining_options = frozenset({"url", "table", "types", "on_delete"})
-    typed = stages_runs = mirrors_changes = separates_sites = True
+    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = True
 
     @staticmethod
     def choose_column(options: ClickHouseSinkOptions, field: Field) -> Field:

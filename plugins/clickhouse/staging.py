@@ -157,7 +157,9 @@ class TableStager:
                 [RecordError(batch.records[index], misfits[index], code="type") for index in sorted(misfits)]
             )
         table = table.select([field.name for field in table.schema if field.type != pa.null()])
-        if self._is_mirror and table.num_columns:
+        if batch.removes and table.num_columns:
+            table = table.append_column(DELETED, pa.repeat(True, len(table)))
+        elif self._is_mirror and table.num_columns:
             table = table.append_column(
                 DELETED, pa.array([change == "delete" for change in _list_changes(batch)], pa.bool_())
             )

@@ -44,7 +44,8 @@ def encode_batch(batch: Batch) -> EncodedBatch:
     is_arrow = table is not None and table.num_columns > 0 and not _has_expanding_type(table.schema)
     raw = _write_table(table) if is_arrow else _write_records(records)
     data = _CODEC.compress(raw, asbytes=True)
-    return EncodedBatch(batch.stream, batch.schema, batch.change, batch.start == batch.end, is_arrow, len(raw), data)
+    announces = batch.start == batch.end
+    return EncodedBatch(batch.stream, batch.schema, batch.change, announces, is_arrow, len(raw), data, batch.removes)
 
 
 def decode_batch(encoded: EncodedBatch, number: int, *, max_bytes: int) -> Batch:
@@ -105,7 +106,16 @@ def _decompress_batch(encoded: EncodedBatch, max_bytes: int) -> pa.Buffer:
 def _read_batch(encoded: EncodedBatch, raw: pa.Buffer, number: int) -> Batch:
     records = Columns(_read_table(raw)) if encoded.is_arrow else _read_records(raw)
     start = number if encoded.announces and not records else number - 1
-    return Batch(encoded.stream, records, start, number, encoded.size, schema=encoded.schema, change=encoded.change)
+    return Batch(
+        encoded.stream,
+        records,
+        start,
+        number,
+        encoded.size,
+        schema=encoded.schema,
+        change=encoded.change,
+        removes=encoded.removes,
+    )
 
 
 # ---- columns

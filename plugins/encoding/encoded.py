@@ -16,3 +16,4 @@ class EncodedBatch(msgspec.Struct, array_like=True):
     is_arrow: bool
     size: int
     data: bytes
+    removes: bool = False

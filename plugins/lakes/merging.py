@@ -173,7 +173,7 @@ class TableEdit:
         staged = pending.staged
         old = self._snapshot.schema.fields if self._snapshot else ()
         files = list(staged.files)
-        self._on_delete = pending.on_delete
+        self._on_delete = "delete" if pending.removes and pending.on_delete == "keep" else pending.on_delete
         marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
         overwritten = {*written, *marks, *map(str.lower, staged.key)}
         kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]

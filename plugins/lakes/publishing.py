@@ -252,7 +252,7 @@ class TablePublisher:
                 commits[name] = PendingCommit(staged=join_staged([TRUNCATION, staged]), on_delete=on_delete)
             else:
                 drops = replaces and (starts_over or on_delete == "delete")
-                commits[name] = PendingCommit(staged=staged, replaces=drops, on_delete=on_delete)
+                commits[name] = PendingCommit(staged=staged, replaces=drops, on_delete=on_delete, removes=True)
         return commits
 
     def _check_superseded(self, run: RunSummary, published: tuple[int, str]) -> None:

@@ -39,6 +39,7 @@ from collect_node.plugin.runs import is_same_position, require_current_run
 from collect_node.plugin.tables import (
     DELETED_AT,
     choose_on_delete,
+    explain_kept_rows,
 )
 from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
@@ -74,7 +75,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
 
     table_class: ClassVar[type[LakeTable[Any]]]
     modes = frozenset({"append", "replace", "upsert"})
-    typed = mirrors_changes = separates_sites = True
+    typed = mirrors_changes = removes_rows = separates_sites = True
     operational_options = STORE_ACCESS | {"compact_files", "retention_days"}
 
     def __init__(self) -> None:
@@ -254,10 +255,10 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if step.action and self._is_mirror:
             await self._apply_action(name, step)
             return
-        if not (batch.records or batch.schema.fields):
+        if not (batch.records or batch.schema.fields) or (batch.removes and not await self._may_remove_rows(name)):
             return
         buffer = await self._get_buffer(batch)
-        rows, deletes = buffer.convert_batch(batch)
+        rows, deletes = buffer.convert_batch(batch, is_delete=batch.removes)
         if self._shard.version_field and buffer.key:
             from plugins.lakes.copies import refuse_outdated_rows
 
@@ -265,10 +266,19 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             *key, version_field = buffer.spell_names([*buffer.key, self._shard.version_field])
             await self._run(refuse_outdated_rows, table, batch, rows, key, version_field)
         buffer.add_rows(rows, deletes)
-        self._records += len(batch.records)
+        self._records += 0 if batch.removes else len(batch.records)
         if sum(other.buffered_bytes for other in self._buffers.values()) > MAX_BUFFERED_BYTES:
             for full in self._buffers.values():
                 await self._run(full.write_files)
+
+    async def _may_remove_rows(self, name: str) -> bool:
+        """Check that the task has written rows into the table, and that nobody else has."""
+        if (record := self._state.tables.get(name)) is None:
+            return (name, "") in self._buffers or name in self._stored.tables
+        if self.context.site or (record.is_owned and not await self._run(self._publisher.folder.list_other_writers)):
+            return True
+        self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
+        return False
 
     async def _apply_action(self, name: str, step: ChangeStep) -> None:
         """The batch of an action has neither the columns nor the key of its table, so it must not create a buffer."""

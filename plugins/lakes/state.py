@@ -53,6 +53,7 @@ class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
     """A commit that the task has decided on. Any node carries it out, unless the table already has its `marker`.
 
     `replaces`: the rows of the table are dropped first. `continues`: it is wrong without the earlier commits.
+    `removes`: its deletes are those of batches that `removes`, so they are not merely marked with `keep`.
     """
 
     staged: StagedRows
@@ -60,6 +61,7 @@ class PendingCommit(msgspec.Struct, frozen=True, kw_only=True):
     replaces: bool = False
     continues: bool = False
     on_delete: OnDelete = "delete"
+    removes: bool = False
 
 
 class TableRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -57,6 +57,7 @@ from collect_node.plugin.runs import (
 from collect_node.plugin.tables import (
     OnDeleteOption,
     choose_on_delete,
+    explain_kept_rows,
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
@@ -115,7 +116,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
     operational_options = LOGIN | {"timeout"}
     defining_options = frozenset({"url", "collection", "types", "on_delete"})
     modes = frozenset({"upsert", "append", "replace"})
-    typed = stages_runs = mirrors_changes = separates_sites = True
+    typed = stages_runs = mirrors_changes = removes_rows = separates_sites = True
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:
@@ -177,6 +178,9 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
                 with translate_mongo_errors(self.options):
                     await self._changes.add_batch(batch, documents)
             return
+        if batch.removes:
+            await self._add_removals(batch, documents)
+            return
         await self._refuse_invalid(batch, documents)
         if self._staging is not None:
             with translate_mongo_errors(self.options):
@@ -189,6 +193,19 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             await self._refuse_outdated(batch, upserts)
             await self._upserts.claim_fields(batch.records)
         self._buffer.add(batch.end, upserts, sum(map(len, documents)))
+
+    async def _add_removals(self, batch: Batch, documents: Sequence[bytes]) -> None:
+        is_soft = self.options.on_delete == "soft_delete"
+        with translate_mongo_errors(self.options):
+            if not self.context.site and (
+                self._has_joined or await verify.has_other_writer(self._target, self._context.task)
+            ):
+                self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
+                return
+            keys = [build_upsert(data, self._list_key_fields(self._context.key)).key for data in documents]
+            removals = await self._upserts.build_removals(keys, is_soft=is_soft)
+            await verify.record_deletions(self._target, 0 if is_soft else len(removals))
+        self._buffer.add(batch.end, removals, sum(map(len, documents)))
 
     def _list_key_fields(self, key: Sequence[str]) -> Sequence[str]:
         return ["_id"] if self.context.site else key
@@ -389,6 +406,7 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
         checkpoint = await self._load_checkpoint()
         await runs.fence_older_runs(self._target, context)
         self._transactions = await self._has_transactions()
+        self._has_joined = not self.context.site and await verify.has_joined_collection(self._target, context.task)
         self._seen_keys: runs.SeenKeys | None = None
         if choose_on_delete(self.options.on_delete, changes=False) != "keep":
             self._seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
@@ -474,11 +492,12 @@ class MongoSink(Sink[MongoSinkOptions], Verifiable, Repairable, Erasable):
             await runs.require_newest_run(self._target, self._context)
             if (stored := await self._read_position()) != encode_position(expected):
                 raise PositionMoved(msgspec.json.decode(stored))
+        upserts = [write for write in step.writes if isinstance(write, Upsert)]
         if step.writes:
-            if self._seen_keys is not None:
-                await self._seen_keys.record_keys(step.writes, self._context.run, session)
+            if self._seen_keys is not None and upserts:
+                await self._seen_keys.record_keys(upserts, self._context.run, session)
             await self._target.bulk_write(await self._upserts.build_operations(step.writes, session), session=session)
-        await self._advance_checkpoint(expected, step.end, len(step.writes), session=session)
+        await self._advance_checkpoint(expected, step.end, len(upserts), session=session)
 
     async def _advance_checkpoint(
         self,

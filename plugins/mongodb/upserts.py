@@ -5,6 +5,7 @@ the first document that has it. If a record lacks such a field, its document los
 """
 
 import dataclasses
+import datetime as dt
 import re
 from collections.abc import Collection as Names
 from collections.abc import Iterator, Mapping, Sequence
@@ -137,6 +138,15 @@ class UpsertTarget:
             build_operation(write, kept, is_collated=is_collated) if isinstance(write, Upsert) else write
             for write in writes
         ]
+
+    async def build_removals(self, keys: Sequence[Mapping[str, Any]], *, is_soft: bool) -> list[Any]:
+        """Return the operations that delete the documents with these keys, or that mark them."""
+        from pymongo import DeleteOne, UpdateOne
+
+        await self.claim_fields([])
+        queries = [match_key(key, is_collated=bool(self._is_collated)) for key in keys]
+        mark = {"$set": {DELETED_AT: dt.datetime.now(dt.UTC)}}
+        return [UpdateOne(query | {DELETED_AT: None}, mark) if is_soft else DeleteOne(query) for query in queries]
 
     async def find_outdated(self, upserts: Sequence[Upsert], version_field: str) -> list[int]:
         """Return the indexes of the upserts whose stored document has a higher value in `version_field`."""

@@ -38,6 +38,7 @@ from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.journal import RunEntry, TableChange
 from collect_node.plugin.tables import (
     build_foreign_rows_error,
+    explain_kept_rows,
 )
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
@@ -108,8 +109,15 @@ class Writer:
             self._writes.append(_Write(self.name_table(batch.stream), step))
             for load in {step.load, ""}:
                 self._evolutions.pop((self.name_table(batch.stream), load), None)
+        elif batch.removes and self._is_shared(name := self.name_table(batch.stream)):
+            self._context.warn(explain_kept_rows(f"table {name!r}"))
         elif batch.records or batch.schema.fields:
             self._writes.append(self.convert_batch(batch))
+
+    def _is_shared(self, name: str) -> bool:
+        return not (self._context.site or self._run.is_staged) and self.open_table(name=name).is_foreign(
+            self._shard.task
+        )
 
     def convert_batch(self, batch: Batch) -> _Write:
         step = (batch.change if self._is_mirror else None) or ChangeStep()
@@ -139,7 +147,11 @@ class Writer:
             reason = "it has no value from which a column could be made"
             raise RecordsRefused([RecordError(record, reason, code="type") for record in batch.records])
         chunk = build_chunk([*typed.values()], [values[name] for name in typed])
-        chunk.deleted = [n for n, row in enumerate(batch.records) if self._is_mirror and row.get(CHANGE) == "delete"]
+        chunk.deleted = [
+            number
+            for number, row in enumerate(batch.records)
+            if batch.removes or (self._is_mirror and row.get(CHANGE) == "delete")
+        ]
         has_key = {name.lower() for name in key} <= {
             field.name.lower() for field in merge_columns((), evolution.schema.fields)
         }
@@ -280,6 +292,7 @@ class Writer:
             self._refuse_records(state, writes, run)
         records = task.get_checkpoint(shard.run, shard.shard).committed_records or 0
         records += sum(len(write.chunk.rows) for write in writes)
+        records -= 0 if self._is_mirror else sum(len(write.chunk.deleted) for write in writes)
         task.commit_shard(shard, self._options.on_delete, expected, replace(to, committed_records=records))
         for write in writes:
             if write.step.action:

@@ -396,6 +396,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         fingerprints=mesh_id == PRIVATE_MESH_ID,
         had_records=publishes and not totals.written and _has_published_records(task),
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
+        is_first_run=len(task.facts.runs) <= 1 and not (task.facts.summaries or run.generation),
         origin=run.origin,
         known=run.known_fields,
         names=_find_bound_names(task, run),

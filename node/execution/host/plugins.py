@@ -603,6 +603,7 @@ class JobPlugins:
             resume=job.resume,
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
+            reports_deletes=self.registry.get_source(self.source).compares_runs,
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
             version_field=self.spec.incremental.field if job.letters and self.spec.incremental else "",
             changes=self.captures_changes,

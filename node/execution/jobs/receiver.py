@@ -191,7 +191,9 @@ class _ReceivedRun:
         """End the session with a `Mismatch` unless the sink is where the site expects it."""
         plugin = await self._plugins.create_sink(0)
         spec = self._plugins.spec
-        self._sink = ShardSink(plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None)
+        self._sink = ShardSink(
+            plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None, warn=self._plugins.warn
+        )
         self._sink.after_reject = self._pacer.end_step
         if isinstance(plugin, Verifiable):
             await self._check_history(plugin)

@@ -58,7 +58,34 @@ from state.facts import Fields
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
     """Return the transforms for the kind of source that the job has."""
-    return ChangeTransforms(plugins) if plugins.follows_log else ShardTransforms(plugins)
+    if plugins.follows_log:
+        return ChangeTransforms(plugins)
+    compares_runs = plugins.registry.get_source(plugins.source).compares_runs
+    return ComparedTransforms(plugins) if compares_runs and plugins.spec.transform else ShardTransforms(plugins)
+
+
+class ComparedTransforms(TracedTransforms):
+    """The transforms of a source that `compares_runs`. Its records may have `_change`, and a delete only the key."""
+
+    async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
+        kinds = [record.get(CHANGE) for record in batch.records]
+        if not any(kinds):
+            return self.apply(batch, letters)
+        rows = remove_fields(batch, [CHANGE])
+        is_replay = bool(self._plugins.job.letters)
+        deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
+        others = sorted({*range(len(kinds))}.difference(deletes))
+        given = replace(rows, records=take_records(rows.records, others))
+        traced = self.apply_traced(given, letters, lambda origin: {CHANGE: kinds[others[origin]]})
+        results = _renumber_groups(traced, others)
+        if deletes:
+            keys = replace(rows, records=take_records(rows.records, deletes))
+            key = next((table["key"] for table in self._plugins.spec.sink if table.get("key")), ())
+            results |= _renumber_groups(self.find_keys(narrow_batch(keys, [*keys.records[0]]), key), deletes)
+        records = [record | {CHANGE: kinds[number]} for number in sorted(results) for record in results[number]]
+        declared = [field for field in batch.schema.fields if field.name == CHANGE and traced.batch.schema.fields]
+        schema = replace(traced.batch.schema, fields=(*traced.batch.schema.fields, *declared))
+        return replace(traced.batch, records=records, schema=schema, origins=None)
 
 
 class ChangeTransforms(ShardTransforms):
@@ -342,7 +369,7 @@ class TableTransforms(TracedTransforms):
 
     def _require_known_keys(self, rows: Batch, results: Sequence[Record]) -> None:
         """Raise Permanent unless these results could be deleted if the log had only the keys of their rows."""
-        if self._source_key and not self.verify_keys(narrow_batch(rows, self._source_key), results, self._key):
+        if self._source_key and not self.verify_keys(rows, self._source_key, results, self._key):
             raise self._explain_unknown_keys(rows)
 
     def _explain_unknown_keys(self, rows: Batch) -> Permanent:

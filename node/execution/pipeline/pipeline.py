@@ -42,6 +42,7 @@ from node.execution.host.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.host.records import close_stream, slice_records
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.empty_input import reject_error_document
+from node.execution.pipeline.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.rewinds import check_rewind
 from node.execution.pipeline.shared_names import bind_shared_names
@@ -84,6 +85,7 @@ class Pipeline:
         self._sinks = sinks or ShardSinks(plugins)
         self._source: Source | None = None
         self._transforms = create_transforms(plugins)
+        self._filtered_rows: list[FilteredRows] = []
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
@@ -104,6 +106,10 @@ class Pipeline:
     def published(self) -> bool:
         """Whether the sinks have published the run together with their last commit."""
         return self._sinks.published
+
+    @property
+    def _is_resumed(self) -> bool:
+        return any(position is not None for position in self._sinks.positions)
 
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
@@ -159,6 +165,9 @@ class Pipeline:
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
             self.progress.send_report(self._now())
         await self._transforms.open()
+        self._filtered_rows = follow_filtered_rows(self._plugins, is_resumed=self._is_resumed)
+        for filtered in self._filtered_rows:
+            await filtered.open()
         if self._plugins.captures_changes:  # other runs have a plan, which does that
             self._step = self._source_step
             await bind_shared_names(self._plugins)
@@ -201,7 +210,7 @@ class Pipeline:
         self._step = self._source_step
         self._source = source = await self._plugins.create_source()
         context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
-        if any(position is not None for position in self._sinks.positions):
+        if self._is_resumed:
             context = replace(context, interrupted=True)
         self._may_flush = context.changes.whole_transactions
         stream = source.collect(context)
@@ -362,11 +371,15 @@ class Pipeline:
         self._step = ""
         rejected_before = letters.count
         transformed = await self._transforms.transform_batch(batch, letters)
+        rejected = letters.count - rejected_before
+        for filtered in self._filtered_rows:
+            transformed, removal = filtered.find_removals(batch, transformed, rejected)
+            await self._sinks.remove_rows(filtered.indexes, removal)
         self._record_stage_time("transforms")
         if self._first_pass:
             self.progress.count_dropped_records(transformed.dropped)
             self.progress.add_new_fields(self._transforms.new_fields)
-        return transformed, max(0, len(batch.records) - (letters.count - rejected_before) - len(transformed.records))
+        return transformed, max(0, len(batch.records) - rejected - len(transformed.records))
 
     async def _commit_last_writes(self) -> None:
         """Commit what was written, unless the job must stop at once."""

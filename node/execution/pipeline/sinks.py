@@ -13,7 +13,7 @@ If the source cannot be read again or follows a log, all sinks take part from th
 a crash between the commits of two sinks, the first gets the same records once more.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,8 +24,27 @@ from node.execution.host.dead_letters import DeadLetters, RejectionTracker, buil
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import to_json_batch
 from node.execution.pipeline.sink_check import verify_sink
+from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
 from plugins.capabilities import AcceptsStructs, CommitsAndPublishes, require_capability
+
+
+class _RefusedRemovals(DeadLetters):
+    """A removal never becomes a dead letter, whose replay would store it as a row.
+
+    A key that does not fit its column has no row. But a constraint may keep a row from being deleted.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        super().__init__("", secrets=set())
+        self._warn = warn
+
+    def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
+        if code not in ("key", "type", "value"):
+            self._warn(
+                f"the {place[0]} refuses to delete a row that the transforms now drop, for example because of a "
+                'foreign key; find it with `collect diff`, or set on_delete = "soft_delete" in the sink'
+            )
 
 
 @dataclass(slots=True, eq=False)
@@ -49,9 +68,14 @@ class ShardSink:
     _has_announcement: bool = False
     versions: VersionFilter | None = None
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
+    _removals: list[RejectionTracker] = field(default_factory=list)
+    warn: Callable[[str], None] = lambda _: None
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
+        if batch.removes:
+            await self.remove_rows(batch)
+            return 0
         if self.versions is not None:
             batch = await self.versions.drop_older_records(batch)
         taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
@@ -60,6 +84,18 @@ class ShardSink:
         if self.plugin.refuses_at_commit:
             self._uncommitted.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
         return taken
+
+    async def remove_rows(self, batch: Batch) -> None:
+        """Write a batch that `removes`."""
+        if self.versions is not None:
+            dropped = self.versions.dropped
+            batch = await self.versions.drop_older_records(batch)
+            self.versions.dropped = dropped  # they count as filtered already
+            batch = msgspec.structs.replace(batch, records=select_fields(batch.records, batch.schema.key))
+        letters = _RefusedRemovals(self.warn)
+        _, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
+        if self.plugin.refuses_at_commit:
+            self._removals.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
 
     async def commit(self, to: Checkpoint | None) -> int:
         """Commit, unless the sink refuses records. These become dead letters; returns how many there are.
@@ -75,11 +111,12 @@ class ShardSink:
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
             count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
-            if count != len(refused.errors):
+            if count + sum(batch.reject_failed_records(errors) for batch in self._removals) != len(refused.errors):
                 raise build_foreign_record_error(refused) from refused
-            return count
+            return count or await self.commit(to)
         self.position = self.position if to is None else to.position
         self._uncommitted = []
+        self._removals = []
         return 0
 
     async def commit_empty_stream(self) -> None:
@@ -105,7 +142,8 @@ class ShardSink:
         rejects: RejectionTracker | None = None
         while True:
             try:
-                await deliver(batch)
+                if batch.records or not batch.removes:
+                    await deliver(batch)
             except RecordError as error:
                 rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
                 batch = rejects.reject_record(error)
@@ -148,7 +186,9 @@ class ShardSinks:
         )
         ordinal = 1 + len(spec.transform) + index
         versions = create_version_filter(self._plugins, index)
-        self._sinks.append(ShardSink(plugin, self.step, ordinal, earlier_rejects, versions=versions))
+        self._sinks.append(
+            ShardSink(plugin, self.step, ordinal, earlier_rejects, versions=versions, warn=self._plugins.warn)
+        )
 
     async def _open_sink(self, index: int) -> None:
         sink = self._sinks[index]
@@ -255,6 +295,20 @@ class ShardSinks:
             elif not sink.finished:
                 await sink.collect_earlier_rejects(given)
         return taken
+
+    async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
+        """Give a batch that `removes` to the sinks with these indexes, or warn that they cannot take it."""
+        for sink in (self._sinks[index] for index in indexes):
+            if removal is None or not sink.active:
+                continue
+            self.step = sink.step
+            if sink.plugin.removes_rows:
+                await sink.remove_rows(removal if sink.plugin.typed else to_json_batch(removal, None))
+            else:
+                sink.warn(
+                    f"the {sink.step} cannot delete, so a row that the transforms now drop keeps its earlier version "
+                    'there; remove the filter, or set mode = "append" in the sink'
+                )
 
     async def commit(self, to: Checkpoint | None, on_refused: Callable[[int], Awaitable[None]]) -> None:
         """Commit in the order of the spec; without a checkpoint, flush. Raises PositionMoved.

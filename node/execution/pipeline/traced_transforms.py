@@ -62,6 +62,7 @@ class TracedTransforms(ShardTransforms):
         self.changes_keys = False
         self._has_declared_key = False
         """No transform is opaque, and they were seen to derive the key."""
+        self._has_kept_sample = False
         self._marks: Marks = lambda _: {}
         self._rejected: set[int] = set()
         self._declared: dict[int, Schema] = {}
@@ -110,7 +111,7 @@ class TracedTransforms(ShardTransforms):
             return rejected
         return replace(rejected, raw={**rejected.raw, **self._marks(origin)})
 
-    def _map_keys(self, batch: Batch, *, probes: bool) -> TracedRows:
+    def map_keys(self, batch: Batch, *, probes: bool) -> TracedRows:
         """Return what follows from records that have only some fields; see `Transform.apply_to_keys`.
 
         `probes`: call the opaque transforms with None in the other fields. Otherwise they are taken to change nothing.
@@ -143,10 +144,10 @@ class TracedTransforms(ShardTransforms):
 
         Where the probe of an opaque transform gives nothing, the key is taken to be unchanged; see `verify_keys`.
         """
-        unchanged = self._map_keys(batch, probes=False)
+        unchanged = self.map_keys(batch, probes=False)
         if not self.is_opaque:
             return unchanged
-        probed = self._map_keys(batch, probes=True)
+        probed = self.map_keys(batch, probes=True)
         groups = ({} if self.changes_keys else unchanged.group_records()) | probed.group_records()
         records = [_keep_key(record, key) for group in groups.values() for record in group]
         origins = [origin for origin, group in groups.items() for _ in group]
@@ -154,19 +155,39 @@ class TracedTransforms(ShardTransforms):
         fields = tuple(field for field in schema.fields if any(field.name in record for record in records))
         return TracedRows(replace(batch, records=records, origins=origins, schema=Schema(fields)), ())
 
-    def verify_keys(self, batch: Batch, result: Sequence[Record], key: Sequence[str]) -> bool:
-        """Check that `find_keys` gives the keys of the `result`, which was made of the whole rows of the batch."""
+    def verify_keys(self, rows: Batch, given: Sequence[str], result: Sequence[Record], key: Sequence[str]) -> bool:
+        """Check that `find_keys` gives the keys of the `result` of these rows, if it gets only the fields `given`."""
         if not result or self._has_declared_key:
             return True
-        unchanged = self._map_keys(batch, probes=False).batch.records
+        batch = narrow_batch(rows, given)
+        unchanged = self.map_keys(batch, probes=False).batch
         if not self.is_opaque:
-            self._has_declared_key = any({*key} <= record.keys() for record in unchanged)
+            self._has_declared_key = any({*key} <= record.keys() for record in unchanged.records)
             return self._has_declared_key
         stored = collect_identities(result, key)
-        if key and stored <= collect_identities(unchanged, key):
+        if key and self.has_kept_keys(rows, unchanged, stored, key):
             return True
         self.changes_keys = True
         return stored <= collect_identities(self.find_keys(batch, key).batch.records, key)
+
+    def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[Identity], key: Sequence[str]) -> bool:
+        """Check that the opaque transforms have left the keys of these rows as they are.
+
+        `unchanged`: the rows after `map_keys` without probes. `stored`: the keys of their results. A transform may give
+        each row the key of another, as `id + 1` does. So once, a few rows are transformed again on their own.
+        """
+        identities = [identify_record(record, key) for record in select_fields(unchanged.records, key)]
+        if not stored.issubset(identities):
+            return False
+        if stored and not self._has_kept_sample:
+            sample = {min(stored), max(stored)}
+            numbered = zip(unchanged.origins or (), identities, strict=True)
+            records = take_records(rows.records, [origin for origin, identity in numbered if identity in sample])
+            again = self.apply_traced(replace(rows, records=records), DeadLetters("", secrets=set())).batch
+            own = [identity for identity in identities if identity in sample]
+            made = [identify_record(record, key) for record in again.records]
+            self._has_kept_sample = {*made} == sample and made == [own[origin] for origin in again.origins or ()]
+        return self._has_kept_sample or not stored
 
 
 def _keep_key(probed: Record, key: Sequence[str]) -> Record:

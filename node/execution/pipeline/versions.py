@@ -31,7 +31,7 @@ class VersionFilter:
         self._index = index
         self._field = field
         self._key = plugins.spec.sink[index]["key"]
-        self._stored_limit = _parse_version(plugins.job.cursor)
+        self._stored_limit = parse_version(plugins.job.cursor)
         """No row of an earlier run has a higher version."""
         self._newest: dict[Identity, ordering.SortKey] = {}
         self._highest: ordering.SortKey | None = None
@@ -39,12 +39,12 @@ class VersionFilter:
 
     async def drop_older_records(self, batch: Batch) -> Batch:
         keys, versions = self._list_versions(batch.records)
-        late = [key for key, version in zip(keys, versions, strict=True) if _is_older(version, self._stored_limit)]
+        late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
         stored = await self._read_stored_versions(batch.stream, late) if late else {}
         kept = []
         for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
             identity = _identify_key(key)
-            if not (_is_older(version, self._newest.get(identity)) or _is_older(version, stored.get(identity))):
+            if not (is_older(version, self._newest.get(identity)) or is_older(version, stored.get(identity))):
                 kept.append(index)
                 self._remember_version(identity, version)
         if len(kept) == len(keys):
@@ -59,9 +59,9 @@ class VersionFilter:
             self._newest.pop(identity, None)
         elif len(self._newest) < MAX_REMEMBERED_KEYS or identity in self._newest:
             self._newest[identity] = version
-        elif self._highest is not None and _is_older(version, self._highest):
+        elif self._highest is not None and is_older(version, self._highest):
             self._warn_of_unknown_order(f"the run has more than {MAX_REMEMBERED_KEYS:,} keys")
-        if version is not None and not _is_older(version, self._highest):
+        if version is not None and not is_older(version, self._highest):
             self._highest = version
 
     def _warn_of_unknown_order(self, reason: str) -> None:
@@ -71,8 +71,8 @@ class VersionFilter:
         )
 
     def _list_versions(self, records: Sequence[Record]) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:
-        keys = [*zip(*(_list_values(records, name) for name in self._key), strict=True)]
-        return keys, [*map(_parse_version, _list_values(records, self._field))]
+        keys = [*zip(*(list_values(records, name) for name in self._key), strict=True)]
+        return keys, [*map(parse_version, list_values(records, self._field))]
 
     async def _read_stored_versions(
         self, stream: str, keys: Sequence[Sequence[Any]]
@@ -106,7 +106,7 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
     return VersionFilter(plugins, index, section.field) if is_unordered else None
 
 
-def _list_values(records: Sequence[Record], name: str) -> list[Any]:
+def list_values(records: Sequence[Record], name: str) -> list[Any]:
     if isinstance(records, Columns) and name in records.table.column_names:
         return records.list_values(name)
     return ordering.get_column(records, name)
@@ -117,10 +117,10 @@ def _identify_key(key: Sequence[Any]) -> Identity:
     return tuple(map(str, key))
 
 
-def _parse_version(value: Any) -> ordering.SortKey | None:
+def parse_version(value: Any) -> ordering.SortKey | None:
     version = ordering.to_sort_key(value)
     return None if version is None or version[0] == ordering.STRING else version
 
 
-def _is_older(version: ordering.SortKey | None, other: ordering.SortKey | None) -> bool:
+def is_older(version: ordering.SortKey | None, other: ordering.SortKey | None) -> bool:
     return version is not None and other is not None and version[0] == other[0] and version < other

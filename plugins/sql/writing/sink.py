@@ -146,7 +146,7 @@ class SqlSink(
     modes = frozenset({"upsert", "append", "replace"})
     stages_runs = separates_sites = True
     list_paths = staticmethod(list_database_files)
-    refuses_at_commit = typed = mirrors_changes = True
+    refuses_at_commit = typed = mirrors_changes = removes_rows = True
     first_run_modes = frozenset({"upsert"})
     stream_options = ("table",)
     _writer: ShardWriter
@@ -251,7 +251,7 @@ class SqlSink(
             await self._writer.create_empty_table(name, batch.schema)
             self._announced = self._status == STAGED
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
-        self._count += len(batch.records)
+        self._count += 0 if batch.removes else len(batch.records)
         limit = self._writer.db.column_commit_bytes if isinstance(batch.records, Columns) else 0
         self._bulk_count += len(batch.records) if limit else 0
         self._size += size * MAX_BYTES_PER_COMMIT // limit if limit else size
@@ -281,7 +281,7 @@ class SqlSink(
         if self._mirror is not None:
             await self._mirror.store_changes(expected, to)
             return
-        if not self._count and is_same_position(to.position, expected):
+        if not (self._count or self._size) and is_same_position(to.position, expected):
             return
         conflicts = 0
         search = False
@@ -568,7 +568,7 @@ class SqlSink(
             if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
                 batch.records = [record for record in batch.records if id(record) not in reasons]
                 errors += refused
-        self._count -= len(errors)
+                self._count -= 0 if batch.removes else len(refused)
         return RecordsRefused(errors)
 
     def _clear_pending_records(self) -> None:

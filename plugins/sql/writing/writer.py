@@ -35,6 +35,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.tables import (
     DELETED_AT,
     OnDelete,
+    explain_kept_rows,
 )
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
@@ -66,17 +67,21 @@ class PendingRecords(msgspec.Struct):
         last = self.batches[-1] if self.batches else None
         if isinstance(batch.records, Columns):
             self.batches.append(replace(batch))
-        elif last is not None and isinstance(last.records, list) and last.schema == batch.schema:
+        elif last is not None and isinstance(last.records, list) and _is_same_kind(last, batch):
             last.records += batch.records
         else:
             self.batches.append(replace(batch, records=[*batch.records]))
+
+
+def _is_same_kind(first: Batch, second: Batch) -> bool:
+    return first.schema == second.schema and first.removes == second.removes
 
 
 class TableWrite(msgspec.Struct, frozen=True):
     """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns.
 
     `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
-    values were converted for.
+    values were converted for. `removes`: the rows are deleted even if the sink keeps those that the source deletes.
     """
 
     name: str
@@ -86,6 +91,7 @@ class TableWrite(msgspec.Struct, frozen=True):
     tracks_keys: bool = False
     table: "pa.Table | None" = None
     columns: Mapping[str, Column] = {}
+    removes: bool = False
 
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
@@ -245,22 +251,37 @@ class ShardWriter(SinkPart):
         return bool(self._changed_values)
 
     async def _prepare_batch(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
+        if batch.removes:
+            return await self._prepare_removals(name, batch)
+        if not self.context.reports_deletes:
+            return await self._prepare_rows(name, batch, columnar=columnar)
         earlier, deleted, current = _sort_changes(batch.records, self._key)
         writes = [] if self.on_delete == "delete" else await self._prepare_rows(name, replace(batch, records=earlier))
         if deleted:
             writes += await self._prepare_deletions(name, replace(batch, records=deleted))
         return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
 
+    async def _prepare_removals(self, name: str, batch: Batch) -> list[TableWrite]:
+        if not batch.records or await self.schemas.describe_table(self._destinations[name].table) is None:
+            return []
+        if not self.staged and await self.ownership.is_table_shared(name):
+            self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+            return []
+        return await self._prepare_deletions(name, batch)
+
+    def _choose_on_delete(self, *, removes: bool) -> OnDelete:
+        return "delete" if removes and self.on_delete == "keep" else self.on_delete
+
     async def _prepare_deletions(self, name: str, batch: Batch) -> list[TableWrite]:
         destination = self._destinations[name]
-        if self.on_delete == "delete":
+        if self._choose_on_delete(removes=batch.removes) == "delete":
             if await self.schemas.describe_table(destination.table) is None:
                 return []
             if not self.staged:
                 destination.references = await self.schemas.find_foreign_keys(name, incoming=True)
         values = (await self._fit_batch(name, batch, partial=True)).values
         columns = await self.schemas.describe_columns(destination.table)
-        return [TableWrite(name, batch.records, values, deleted=True, columns=columns)]
+        return [TableWrite(name, batch.records, values, deleted=True, columns=columns, removes=batch.removes)]
 
     async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
         """Write all rows that the database accepts, and return the others. Needs a transaction.
@@ -308,7 +329,7 @@ class ShardWriter(SinkPart):
         if (
             tracks_keys := bool(self._key)
             and self.on_delete != "keep"
-            and not (self.context.changes or CHANGE in names)
+            and not (self.context.changes or (self.context.reports_deletes and CHANGE in names))
         ):
             key_table = name_key_table(self.ownership, name, self._key)
             await self.schemas.ensure_key_table(key_table, name if self.schemas.site else table, self._key, RUN_COLUMN)
@@ -597,7 +618,8 @@ class ShardWriter(SinkPart):
         db = self.db
         destination = self._destinations[write.name]
         quoted_name = self.schemas.quote_table(destination.table)
-        change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and self.on_delete == "keep"]
+        on_delete = self._choose_on_delete(removes=write.removes)
+        change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and on_delete == "keep"]
         columns = await self._find_columns(destination.table, [*self._key, *change_fields])
         encoded = {field: self._encode_column(column, write.values[field]) for field, column in columns.items()}
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
@@ -608,10 +630,10 @@ class ShardWriter(SinkPart):
             for start in range(0, len(keys), ROWS_PER_STATEMENT):
                 chunk = keys[start : start + ROWS_PER_STATEMENT]
                 where = match_keys(db, [columns[field] for field in self._key], chunk, db.bind_encoded)
-                if self.on_delete == "delete":
+                if on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)
                     await self.state.record_deletions(destination.table, len(chunk))
-                elif self.on_delete == "soft_delete":
+                elif on_delete == "soft_delete":
                     await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
                 else:
                     bound = {columns[field].quoted: db.bind_encoded(columns[field], value) for field, value in changes}

@@ -30,7 +30,8 @@ async def write_run(
     base: ScratchDatabase, *batches: list[Record], run: str = R1, fields: dict[str, str] | None = None, **options: Any
 ) -> None:
     """Write the batches in a run of their own, each with a commit, and publish it."""
-    context: dict[str, Any] = {name: options.pop(name) for name in ("mode", "key", "shard") if name in options}
+    names = ("mode", "key", "shard", "reports_deletes")
+    context: dict[str, Any] = {name: options.pop(name) for name in names if name in options}
     chosen = SqlSink.Options(**{"url": base.url, "table": "t", **options})
     sink = SqlSink()
     await sink.initialize(make_context(chosen))
@@ -149,6 +150,7 @@ async def test_delete_changes_follow_the_delete_option(base: ScratchDatabase, on
         rows,
         [{"id": 1, "_change": "delete"}, {"id": 3, "_change": "delete"}],
         on_delete=on_delete,
+        reports_deletes=True,
         **KEYED,
     )
     left = [(row["id"], row["v"]) for row in base.read_table("t") if row.get("_deleted_at") is None]

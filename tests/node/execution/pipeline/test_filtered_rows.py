@@ -1,0 +1,159 @@
+"""Rows that leave the filter of an incremental task, on a real node. A plain SELECT on the source is the oracle."""
+
+import random
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node import Client
+from tests.node.execution.pipeline.real_jobs import query_sqlite, use_fields
+from tests.node.running import RunningNode, wait_until_ready
+
+CODE = """\
+import pyarrow as pa
+import pyarrow.compute as pc
+
+
+def keep_row(row):
+    return {"id": row["id"], "n": row["n"], "version": row["version"]} if row["n"] >= 5 else None
+
+
+def keep_batch(table: pa.Table):
+    return table.filter(pc.field("n") >= 5)
+
+
+def shift(row):
+    return {**row, "id": row["id"] + 1} if row["n"] >= 5 else None
+"""
+FILTER = use_fields(where="n >= 5")
+CAST = FILTER | {"types": {"code": "integer"}}
+
+
+def use_python(name: str) -> dict[str, str]:
+    return {"plugin": "python", "function": f"code.py:{name}"}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    root = tmp_path_factory.mktemp("node")
+    (root / "code.py").write_text(CODE)
+    functions = "code.py:keep_row,code.py:keep_batch,code.py:shift"
+    with closing(RunningNode(root, settings={"exec.functions": functions})) as running:
+        running.run(wait_until_ready(running.app))
+        yield running
+
+
+class Shop:
+    """A table `t` with a cursor, and an incremental task that copies it."""
+
+    def __init__(self, node: RunningNode) -> None:
+        self.name = f"shop{len([*node.root.glob('shop*')])}"
+        self.folder = node.root / self.name
+        self.folder.mkdir()
+        self._client = Client(node.url)
+        self._version = 0
+        self._is_submitted = False
+        self.query("CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT, n INTEGER, version INTEGER)")
+
+    def query(self, statement: str, file: str = "source.db") -> list[tuple[Any, ...]]:
+        return sorted(query_sqlite(self.folder / file, statement))
+
+    def set_rows(self, values: dict[int, int], code: str = "") -> None:
+        self._version += 1
+        rows = ", ".join(str((key, code or str(key + 100), n, self._version)) for key, n in values.items())
+        self.query(f"INSERT OR REPLACE INTO t VALUES {rows}")
+
+    def run_task(self, step: dict[str, Any], sink: dict[str, Any], **more: Any) -> str:
+        """Run the task to its end, and return its warnings. The first call submits it."""
+        spec = {
+            "name": self.name,
+            "mode": "incremental",
+            "incremental": {"field": "version"},
+            "source": {"plugin": "sql", "path": f"{self.name}/source.db", "table": "t"},
+            "transform": [step],
+            "sink": {"plugin": "sql", "path": f"{self.name}/copy.db", "table": "t", **sink},
+        }
+        if self._is_submitted:
+            self._client.run(self.name, check=False, timeout=60)
+        else:
+            self._client.wait(self._client.submit(spec | more)[0].id, check=False, timeout=60)
+        self._is_submitted = True
+        run = self._client.get_task(self.name).run
+        assert run is not None
+        assert not run.error
+        return " ".join(run.warnings)
+
+
+@pytest.fixture
+def shop(node: RunningNode) -> Shop:
+    return Shop(node)
+
+
+@pytest.mark.parametrize(
+    ("step", "sink", "copied", "wanted"),
+    [
+        (FILTER, {}, "id, n FROM t", "id, n"),
+        (FILTER, {"on_delete": "soft_delete"}, "id, n FROM t WHERE _deleted_at IS NULL", "id, n"),
+        (CAST, {"key": ["code"], "on_delete": "delete"}, "code, n FROM t", "code + 0, n"),
+        (FILTER | {"compute": {"ref": "id * 2"}, "set": {"a": 1}}, {"key": ["a", "ref"]}, "ref, n FROM t", "id * 2, n"),
+        (use_python("keep_row"), {}, "id, n FROM t", "id, n"),
+        (use_python("keep_batch"), {"key": ["id"]}, "id, n FROM t", "id, n"),
+    ],
+)  # fmt: skip
+def test_a_row_that_leaves_the_filter_leaves_the_copy(
+    shop: Shop, step: Any, sink: Any, copied: str, wanted: str
+) -> None:
+    chance = random.Random(copied)
+    for values in ({key: chance.randrange(10) for key in range(count)} for count in (30, 20)):
+        shop.set_rows(values)
+        assert shop.run_task(step, sink) == ""
+        assert shop.query(f"SELECT {copied}", "copy.db") == shop.query(f"SELECT {wanted} FROM t WHERE n >= 5")
+    shop.set_rows(dict.fromkeys(range(30), 0))
+    assert shop.run_task(step, sink) == ""
+    assert shop.query(f"SELECT {copied}", "copy.db") == []
+
+
+@pytest.mark.parametrize(
+    ("step", "sink", "is_shared", "warning"),
+    [
+        (FILTER, {"on_delete": "keep"}, False, ""),
+        (FILTER, {}, True, "has rows from elsewhere"),
+        (use_python("shift"), {"key": ["id"]}, False, "the key of such a row is unknown"),
+    ],
+)
+def test_a_row_stays_if_the_user_asks_or_is_told(
+    shop: Shop, step: Any, sink: Any, warning: str, *, is_shared: bool
+) -> None:
+    if is_shared:
+        shop.query("CREATE TABLE t (id INTEGER PRIMARY KEY, code TEXT, n INTEGER, version INTEGER)", "copy.db")
+        shop.query("INSERT INTO t VALUES (3, 'mine', 0, 0)", "copy.db")
+    shop.set_rows({1: 5, 2: 5, 3: 0})
+    assert shop.run_task(step, sink) == ""
+    before = shop.query("SELECT * FROM t", "copy.db")
+    shop.set_rows({2: 0, 3: 0})
+    warnings = shop.run_task(step, sink)
+    assert warning in warnings if warning else not warnings
+    assert shop.query("SELECT * FROM t", "copy.db") == before
+
+
+def test_a_rejected_row_keeps_its_earlier_version(shop: Shop) -> None:
+    shop.set_rows({1: 5, 2: 5})
+    shop.run_task(CAST, {})
+    shop.set_rows({1: 6, 2: 0}, code="none")
+    shop.run_task(CAST, {})
+    assert shop.query("SELECT id, n FROM t", "copy.db") == [(1, 5)]
+
+
+def test_the_latest_version_in_the_files_decides(shop: Shop) -> None:
+    source = {"plugin": "csv", "path": f"{shop.name}/*.csv"}
+    files = [
+        "1,5,1\n1,0,2\n2,5,2\n2,0,1\n3,0,2\n3,5,1\n4,5,3\n5,5,3\n",
+        "4,0,1\n5,0,4\n",
+    ]
+    for number, (lines, expected) in enumerate(zip(files, ([(2,), (4,), (5,)], [(2,), (4,)]), strict=True)):
+        Path(shop.folder / f"{number}.csv").write_text(f"id,n,version\n{lines}")
+        assert shop.run_task(FILTER, {"key": ["id"]}, source=source) == ""
+        assert shop.query("SELECT id FROM t", "copy.db") == expected
