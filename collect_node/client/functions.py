@@ -15,11 +15,12 @@ import hashlib
 import inspect
 import pickle
 import re
+import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
-from multiprocessing.connection import Client, Listener
+from multiprocessing.connection import Client, Connection
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -61,7 +62,10 @@ def _serve_function(function: Any, prefix: str, lock: threading.Lock) -> Iterato
     digest = _earlier_digests.get(digest, digest)
     address = f"{prefix}-{digest}{SOCKET_SUFFIX}"
     stopped = threading.Event()
-    listener = Listener(address, "AF_UNIX", backlog=256)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.settimeout(None)
+    listener.bind(address)
+    listener.listen()
     threading.Thread(target=_answer_requests, args=(listener, local, lock, stopped), daemon=True).start()
     try:
         yield address
@@ -73,12 +77,18 @@ def _serve_function(function: Any, prefix: str, lock: threading.Lock) -> Iterato
 
 
 def _answer_requests(
-    listener: Listener, function: LocalFunction, lock: threading.Lock, stopped: threading.Event
+    listener: socket.socket, function: LocalFunction, lock: threading.Lock, stopped: threading.Event
 ) -> None:
-    with contextlib.suppress(OSError), listener:  # the folder may be gone before the socket is closed
+    with listener:
         while not stopped.is_set():
-            with contextlib.suppress(OSError, EOFError), listener.accept() as connection, lock:
+            with contextlib.suppress(OSError, EOFError), _accept_connection(listener) as connection, lock:
                 connection.send_bytes(_encode_answer(function, connection.recv_bytes()))
+
+
+def _accept_connection(listener: socket.socket) -> "Connection[Any, Any]":
+    accepted, _ = listener.accept()
+    accepted.settimeout(None)  # the caller may have set a default
+    return Connection(accepted.detach())
 
 
 def _encode_answer(function: LocalFunction, request: bytes) -> bytes:
