@@ -238,8 +238,8 @@ class SchemaEvolution:
             Permanent: The source has changed a type in a way that the destination cannot follow.
 
         """
-        fields = self._adopt_declared_fields(batch.schema)
         columns = transpose_records(batch.records)
+        fields = self._adopt_declared_fields(self._infer_open_fields(batch.schema, columns))
         errors = dict[int, str]()
         self._source_names.update(columns)
         if len(columns) + len(self._columns) > MAX_FIELDS < len({*map(self._fold_case, columns), *self._columns}):
@@ -288,6 +288,16 @@ class SchemaEvolution:
         return [column.name for column in required if self._fold_case(column.name) not in present]
 
     # ---- the schema
+
+    def _infer_open_fields(self, declared: Schema, columns: Mapping[str, list[Any]]) -> Schema:
+        """Give a new field that is declared only for its position the type that it would get without the schema."""
+        inferred = {
+            field.name: replace(field, type=infer_type(columns.get(field.name, ())))
+            for field in declared.fields
+            if field.inferred and field.type == types.NULL and field.native is None
+            if self._fold_case(field.name) not in self._columns
+        }
+        return Schema(tuple((declared.index_fields() | inferred).values()), declared.key) if inferred else declared
 
     def _adopt_declared_fields(self, declared: Schema) -> dict[str, Field]:
         """Add and widen columns for the schema of a batch, and return its fields by name."""

@@ -1,4 +1,5 @@
 import asyncio
+import contextlib
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -15,6 +16,7 @@ from collect_node.plugin import (
     RecordError,
     RecordsRefused,
     RunSummary,
+    Schema,
     SinkContext,
     parse_type,
 )
@@ -76,6 +78,16 @@ async def test_types_stay_what_they_are(tmp_path: Path) -> None:
     await commit_rows(await open_sink(tmp_path), [row])
     await publish_run(tmp_path, R1)
     assert read_stored(tmp_path) == [{**row, "t": 1, "o": '{"a":1}'}]
+
+
+async def test_a_field_that_a_transform_declares_without_a_type_gets_that_of_its_values(tmp_path: Path) -> None:
+    sink = await open_sink(tmp_path)
+    schema = Schema((Field("id", parse_type("null"), inferred=True), Field("day", parse_type("date"))))
+    await sink.write(Batch("", [{"id": 1, "day": "2024-01-31"}], None, "end", schema=schema))
+    await commit_rows(sink, [])
+    await publish_run(tmp_path, R1)
+    with contextlib.closing(sqlite3.connect(tmp_path / "out/x.db")) as db:
+        assert db.execute("SELECT name, type FROM pragma_table_info('rows')").fetchone() == ("id", "INTEGER")
 
 
 @pytest.mark.parametrize("name", ['a"; DROP TABLE rows; --', "select", "ü b", "'", "a.b"])
