@@ -11,8 +11,8 @@ ADDRESS_OPTIONS = frozenset({
     "sheet", "queue", "exchange", "stream", "streams", "key", "list", "download", "endpoint",
 })  # fmt: skip
 """The options that name a place: a file, a server, a table or a queue."""
-REQUEST_OPTIONS = frozenset({"query", "filter", "params", "headers", "body"})
-"""The options that a source or a sink sends to its server. Braces are common in them, so only `${NAME}` counts."""
+REQUEST_OPTIONS = frozenset({"query", "filter", "params", "headers", "body", "where", "compute"})
+"""The options that are SQL, or are sent to a server. Braces are common there, so only `${NAME}` counts."""
 CHECKED_OPTIONS = ADDRESS_OPTIONS | REQUEST_OPTIONS
 _REQUEST_VARIABLE = re.compile(r"\$\{[A-Z][A-Z0-9_]*(:-[^{}]*)?\}")
 _VARIABLE = re.compile(r"\$\{[^{}]*\}|\{\{[^{}]*\}\}")

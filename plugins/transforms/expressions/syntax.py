@@ -80,7 +80,8 @@ def _parse_option(option: str, key: str | None, text: str) -> Node:
         _check_text(text)
         return _check_node(parse_tree(text), frozenset(), 0)
     except InvalidExpression as error:
-        raise InvalidOption(option, f"{text[:200]!r} {error.problem}", remedy=error.remedy, key=key) from None
+        subject = f"{text[:200]!r} " if key is None else ""  # the value of a key is shown anyway
+        raise InvalidOption(option, subject + error.problem, remedy=error.remedy, key=key) from None
     except RecursionError:
         raise InvalidOption(option, _TOO_LARGE[0], remedy=_TOO_LARGE[1], key=key) from None
 

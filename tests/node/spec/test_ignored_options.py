@@ -163,6 +163,13 @@ def test_a_change_stream_is_not_filtered_by_the_time(steps: list[dict[str, Any]]
     make_checker().check_task_object(changes | {"transform": unfiltered})
 
 
+@pytest.mark.parametrize("options", [{"where": ["stage = '${STAGE}'"]}, {"compute": {"stage": "'${STAGE}'"}}])
+def test_a_variable_in_an_expression_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidSpec) as refusal:
+        make_checker().check_task_object(make_task({"transform": [{"plugin": "fields", **options}]}))
+    assert "${STAGE}, which is not filled in" in refusal.value.items[0].message
+
+
 def test_a_bulk_submit_checks_each_line() -> None:
     checker = make_checker()
     checker.check_line(msgspec.json.encode(make_task(with_source(HTTP))))
