@@ -69,7 +69,9 @@ def compare_task(
     if last and (sink or stream or quick or repair or rate):
         raise UsageError("--last starts no comparison; give only the task")
     if (settings or where or compute) and not sink:
-        option = "--set" if settings else "--where" if where else "--compute"
+        option = next(
+            name for name, given in (("--set", settings), ("--where", where), ("--compute", compute)) if given
+        )
         raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
     options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate)}
     if sink:
