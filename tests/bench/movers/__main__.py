@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tests.bench import rates
-from tests.bench.movers import loading, report
+from tests.bench.movers import loading, report, transforming
 from tests.bench.movers.jobs import JOBS, TOOLS, Job
 from tests.bench.movers.lineitem import open_lab
 from tests.bench.movers.meters import Measurement, measure_job
@@ -62,12 +62,20 @@ def compare_memory(flags: argparse.Namespace, *, write: bool) -> bool:
     return check_limits(report.list_memory_limits(pairs))
 
 
+def compare_transforms(flags: argparse.Namespace) -> bool:
+    limit, table = asyncio.run(transforming.compare_transforms(flags.environment, flags.rounds))
+    print(f"\n{table}")
+    report.replace_block(ROOT / "docs" / "performance.md", "movers, transforms", table)
+    return check_limits([limit])
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.movers", description=__doc__)
     parser.add_argument(
         "--part",
-        choices=["speed", "memory", "loading"],
-        help="memory: a worker at 1 and at 10 million rows; loading: sinks against their libraries' bulk calls",
+        choices=["speed", "memory", "loading", "transforms"],
+        help="memory: a worker at 1 and at 10 million rows; loading: sinks against their libraries' bulk calls; "
+        "transforms: SQL expressions, and a DataFrame",
     )
     parser.add_argument("--loads", nargs="+", choices=[*loading.LOADS], default=[*loading.LOADS])
     parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}")
@@ -93,6 +101,8 @@ def main() -> int:
         passed.append(compare_memory(flags, write=is_complete))
     if flags.part == "loading" or (is_complete and not flags.part):
         passed.append(loading.compare_loads(flags.loads, 5 * flags.rows, flags.rounds))
+    if flags.part == "transforms" or (is_complete and not flags.part):
+        passed.append(compare_transforms(flags))
     return 0 if all(passed) else 1
 
 

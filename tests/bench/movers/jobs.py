@@ -15,6 +15,14 @@ COLUMNS = {
 }
 KEY = ["l_orderkey", "l_linenumber"]
 MASK_KEY = b"0123456789abcdef" * 2
+WHERE = "l_shipdate >= DATE '1992-03-01' AND l_shipmode <> 'SUBMARINE'"
+"""It keeps 99 % of the rows, so that the copy does not become cheaper by writing fewer."""
+COMPUTE = {
+    "net": "l_extendedprice * (1 - l_discount)",
+    "delay": "l_receiptdate - l_shipdate",
+    "mode": "lower(l_shipmode)",
+    "size": "CASE WHEN l_quantity > 25 THEN 'large' ELSE 'small' END",
+}
 DATABASES = ("pg", "maria")
 
 _TITLES = {
@@ -28,15 +36,19 @@ _TITLES = {
 
 
 class Job(NamedTuple):
-    """A copy into the folder `out` or the table `dst.t`. `mask`: it also renames one column and hashes another."""
+    """A copy into the folder `out` or the table `dst.t`.
+
+    `mask`: it also renames one column and hashes another. `compute`: it applies `WHERE` and `COMPUTE`.
+    """
 
     source: str
     sink: str
     mask: bool = False
+    compute: bool = False
 
     @property
     def name(self) -> str:
-        return f"{self.source}-{self.sink}" + "-mask" * self.mask
+        return f"{self.source}-{self.sink}" + "-mask" * self.mask + "-sql" * self.compute
 
     @property
     def title(self) -> str:
@@ -72,6 +84,8 @@ TOOLS = {
 
 def build_select_list(job: Job) -> str:
     """Build the columns of the job's result in DuckDB's SQL. DuckDB has no HMAC, so this spells out RFC 2104."""
+    if job.compute:
+        return ", ".join(["*", *(f"{sql} AS {name}" for name, sql in COMPUTE.items())])
     if not job.mask:
         return "*"
     inner, outer = (bytes(byte ^ pad for byte in MASK_KEY.ljust(64, b"\0")).hex() for pad in (0x36, 0x5C))

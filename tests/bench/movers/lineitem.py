@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import asyncpg
 import duckdb
 
-from tests.bench.movers.jobs import COLUMNS, DATABASES, KEY, Job, build_select_list
+from tests.bench.movers.jobs import COLUMNS, COMPUTE, DATABASES, KEY, WHERE, Job, build_select_list
 from tests.servers import find_program, run_mariadb, run_postgresql
 
 WARM_UP_ROWS = 100
@@ -52,7 +52,7 @@ class Lab:
         self.work, self.rows, self.postgres, self.urls = work, rows, postgres, urls
         self.copy_wal = 0.0
         """Bytes of WAL for a row that a plain COPY writes. 0 if PostgreSQL is no source."""
-        self._checksums: dict[bool, object] = {}
+        self._checksums: dict[str, object] = {}
 
     async def read_wal_position(self) -> int:
         return int(await self.postgres.fetchval("SELECT pg_current_wal_insert_lsn() - '0/0'"))
@@ -102,11 +102,12 @@ class Lab:
             copy = f"read_csv('{dump}', all_varchar = true, header = true, delim = ',', quote = '\"')"
             query = "SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute"
             types = dict(await self.postgres.fetch(f"{query} WHERE attrelid = to_regclass('dst.t')"))
-        if job.mask not in self._checksums:
-            source = f"(SELECT {build_select_list(job)} FROM '{self.work}/lineitem.parquet')"
-            self._checksums[job.mask] = _compute_checksum(job, source)
+        condition = WHERE if job.compute else "true"
+        source = f"(SELECT {build_select_list(job)} FROM '{self.work}/lineitem.parquet' WHERE {condition})"
+        if source not in self._checksums:
+            self._checksums[source] = _compute_checksum(job, source)
         lost = [name for name, kind in _list_columns(job).items() if not _is_type_kept(job, kind, types[name])]
-        return _compute_checksum(job, copy) == self._checksums[job.mask], [f"{name} {types[name]}" for name in lost]
+        return _compute_checksum(job, copy) == self._checksums[source], [f"{name} {types[name]}" for name in lost]
 
 
 def _list_columns(job: Job) -> dict[str, str]:
@@ -126,6 +127,7 @@ def _compute_checksum(job: Job, table: str) -> object:
     """Count the rows, and add up a hash of each. The casts remove differences of type, but not of value."""
     casts = {"var": "varchar", "dat": "timestamp", "dec": "decimal(18,8)", "big": "bigint", "int": "bigint"}
     values = ", ".join(f"{name}::{casts[kind[:3]]}" for name, kind in _list_columns(job).items())
+    values += "".join(f", {name}::varchar" for name in COMPUTE) * job.compute
     return _query_duckdb(f"SELECT count(*), sum(hash({values})) FROM {table}")
 
 

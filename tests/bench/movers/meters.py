@@ -18,14 +18,14 @@ import psutil
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import TERMINAL
-from tests.bench.movers.jobs import DATABASES, KEY, MASK_KEY, Job
+from tests.bench.movers.jobs import COMPUTE, DATABASES, KEY, MASK_KEY, WHERE, Job
 from tests.bench.movers.lineitem import Lab
 from tests.scenarios.mesh import LAN_SETUP, Mesh
 from tests.servers import ROOT
 
 POLL_INTERVAL = 0.2
 JOB_TIMEOUT = 900.0
-_NO_TELEMETRY = {
+NO_TELEMETRY = {
     "RUNTIME__DLTHUB_TELEMETRY": "false",
     "SLING_DISABLE_TELEMETRY": "true",
     "SLING_SEND_ANON_USAGE": "false",
@@ -91,6 +91,8 @@ def build_task(lab: Lab, job: Job, table: str, name: str) -> dict[str, Any]:
     if job.mask:
         mask = {"mask": {"l_comment": "hash"}, "mask_key": {"secret": "MASK_KEY"}}
         task["transform"] = [{"plugin": "fields", "rename": {"l_shipmode": "mode"}, **mask}]
+    if job.compute:
+        task["transform"] = [{"plugin": "fields", "where": WHERE, "compute": COMPUTE}]
     return task
 
 
@@ -147,7 +149,7 @@ async def _measure_peer(lab: Lab, result: Measurement, environment: Path) -> Non
             environment / "bin" / "python",
             *("-m", "tests.bench.movers.peer", result.tool, result.job.name),
             cwd=lab.work,
-            env={**os.environ, **_NO_TELEMETRY, **urls, "PYTHONPATH": str(ROOT)},
+            env={**os.environ, **NO_TELEMETRY, **urls, "PYTHONPATH": str(ROOT)},
             stdin=asyncio.subprocess.DEVNULL,
             stdout=output,
             stderr=output,
