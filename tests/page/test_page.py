@@ -129,8 +129,8 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: 
     for part, text in (
         ("", "Last run"),
         ("runs", "Duration"),
-        ("runs", "Timeline"),
         ("log", "ended: partial"),
+        ("runs", "Timeline"),
         ("definition", "bad.jsonl"),
     ):
         await tab.visit(f"#/tasks/aside/{part}")
