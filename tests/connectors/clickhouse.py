@@ -396,6 +396,10 @@ async def test_foreign_rows_stay_and_lost_rows_are_reported(db: Database) -> Non
     sink = await create_sink(db)
     assert (await sink.read_content("b")).is_foreign
     await sink.take_over("b")
+    with pytest.raises(Permanent, match="needs a view in its place"):
+        await run_task(db, "upsert", make_batch({"id": 2}), task="b", generation=1)
+    assert db.read_table() == [{"id": 1}, {"id": 7}]
+    db.execute("DROP TABLE t")
     await run_task(db, "upsert", make_batch({"id": 2}), task="b", generation=1)
     assert (db.read_table(), await sink.verify_published("b", accept=False)) == ([{"id": 2}], "")
     with pytest.raises(Permanent, match="belongs to task b"):
