@@ -59,9 +59,11 @@ def test_a_copy_takes_its_url_and_its_password_variable(port: int, tmp_path: Pat
     assert select_rows(tmp_path, "orders") == [(1, "tea"), (2, "jam")]
     copy_orders("id,item\n2,oil\n")
     assert select_rows(tmp_path, "orders") == [(2, "oil")]
-    copy_orders("id,item\n3,rye\n", "--full-refresh")
-    shutil.rmtree(tmp_path / "state", ignore_errors=True)
-    copy_orders("id,item\n4,egg\n", "--full-refresh")
+    refresh = ("--incremental", "id", "--full-refresh", "--yes")
+    for _ in range(2):  # the second call starts a new generation
+        copy_orders("id,item\n3,rye\n", *refresh)
+    shutil.rmtree(tmp_path / "state")
+    copy_orders("id,item\n4,egg\n", *refresh)
     assert select_rows(tmp_path, "orders") == [(4, "egg")]
 
 
