@@ -24,7 +24,7 @@ PIECE_BYTES = 4 << 20
 PIECE_ROWS = 1 << 16
 FIRST_ROWS = 256
 """Rows that are converted first, to learn their size."""
-_UNIFORM_CLASSES = {str, bytes, bool, dt.date, Decimal}
+_UNIFORM_TYPES = {str: pa.string(), bytes: pa.binary(), bool: pa.bool_(), dt.date: pa.date32()}
 """Arrow converts a column exactly if all of its objects have one of these classes."""
 
 
@@ -206,24 +206,41 @@ def _convert_pandas_series(name: str, series: Any) -> TypedColumn | list[Any]:
     dtype = series.dtype.categories.dtype if isinstance(series.dtype, pandas.CategoricalDtype) else series.dtype
     if isinstance(dtype, pandas.PeriodDtype | pandas.IntervalDtype):
         return _convert_array(name, pa.array([value and str(value) for value in _list_objects(series)], pa.string()))
-    if dtype == "object" and not _has_uniform_objects(series):
-        return _list_objects(series)
     try:
-        array = pa.array(series.astype(object) if dtype == "object" else series, from_pandas=True)
-    except (pa.ArrowException, TypeError, ValueError):  # such as sparse data, or an infinite Decimal
+        if dtype == "object":
+            return _convert_objects(name, series) or _list_objects(series)
+        array = pa.array(series, from_pandas=True)
+    except (pa.ArrowException, TypeError, ValueError):  # such as sparse data
         return _list_objects(series)
-    if dtype == "object" and pa.types.is_decimal(array.type):  # Arrow's precision leaves no room for later rows
-        own = arrow.from_arrow_type(array.type)
-        roomy = choose_decimal_type(own.precision or 0, own.scale)
-        return _list_objects(series) if roomy.precision is None else TypedColumn(roomy, _cast_array(array, roomy))
     return _convert_array(name, array)
 
 
-def _has_uniform_objects(series: Any) -> bool:
-    classes = set(map(type, series.to_numpy()))
+def _convert_objects(name: str, series: Any) -> TypedColumn | list[Any] | None:
+    """Convert a column whose objects all have one common class. Returns None for any other."""
+    values = series.tolist()
+    classes = set(map(type, values))
     if len(classes) > 1:
-        classes = set(map(type, series.dropna().to_numpy()))
-    return len(classes) <= 1 and classes <= _UNIFORM_CLASSES
+        values = _list_objects(series)
+        classes = set(map(type, values)) - {type(None)}
+    if classes == {Decimal}:
+        return _convert_decimals(values)
+    if len(classes) == 1 and (arrow_type := _UNIFORM_TYPES.get(classes.pop())) is not None:
+        return _convert_array(name, pa.array(values, arrow_type))
+    return None if series.notna().any() else _convert_array(name, pa.nulls(len(values)))
+
+
+def _convert_decimals(values: list[Decimal | None]) -> TypedColumn | None:
+    """Parse their texts, which is several times faster than Arrow's conversion. None: one has no plain text."""
+    texts = pa.array([None if value is None else str(value) for value in values], pa.string())
+    unsigned = pc.ascii_ltrim(texts, "-")
+    if not pc.all(pc.ascii_is_decimal(pc.replace_substring(unsigned, ".", ""))).as_py():
+        return None
+    lengths = pc.binary_length(unsigned)
+    points = pc.find_substring(unsigned, ".")
+    whole_digits = pc.if_else(pc.less(points, 0), lengths, points)
+    scale = max(pc.max(pc.subtract(lengths, whole_digits)).as_py() - 1, 0)
+    target = choose_decimal_type(pc.max(whole_digits).as_py() + scale, scale)
+    return None if target.precision is None else TypedColumn(target, texts.cast(arrow.to_arrow_type(target)))
 
 
 def _list_objects(series: Any) -> list[Any]:

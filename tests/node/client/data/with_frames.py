@@ -84,6 +84,14 @@ def test_an_index_is_kept_unless_it_holds_row_numbers_or_a_column() -> None:
         list_columns(frame.rename_axis("a"))
 
 
+@pytest.mark.parametrize(
+    "texts", [["-0.001", "12", "0.5"], ["7"], ["9" * 30, "-0.25"], ["9" * 38, "0.5"], ["1E+3", "1E-9"], ["Infinity"]]
+)
+def test_decimal_objects_keep_their_values(texts: list[str]) -> None:
+    numbers = [*map(Decimal, texts), None]
+    assert list_columns(pd.DataFrame({"number": numbers})) == {"number": numbers}
+
+
 def test_the_objects_of_polars_are_not_taken_for_their_addresses() -> None:
     assert list_columns(pl.DataFrame({"id": [uuid.UUID(int=1)]})) == {"id": [uuid.UUID(int=1)]}
 
