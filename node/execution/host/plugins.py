@@ -33,7 +33,7 @@ from collect_node.plugin import (
     Verifiable,
 )
 from collect_node.plugin.changes import ChangeContext
-from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
+from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, SITE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.plugin.data import SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
@@ -343,6 +343,10 @@ class JobPlugins:
     def writes_to_buffer(self) -> bool:
         """Whether the main mesh has assigned the task to this site."""
         return any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
+
+    def drop_site_field(self, key: Sequence[str]) -> list[str]:
+        """Return a key as this job's records have it. At a site, the main mesh adds `_site` to both."""
+        return [name for name in key if name != SITE or not self.writes_to_buffer]
 
     @property
     def follows_log(self) -> bool:

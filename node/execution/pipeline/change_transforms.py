@@ -34,7 +34,6 @@ from collect_node.plugin.changes import (
     UNCHANGED,
     ChangeStep,
 )
-from collect_node.plugin.context import SITE
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.types import NULL
 from node.execution.host.change_rules import holds_mirror, reshapes_rows
@@ -198,7 +197,7 @@ class TableTransforms(TracedTransforms):
             remedy = "set key to the fields that identify a row after the transforms"
             raise Permanent(f"table {rows.stream}: {obstacle}; {remedy}", code="key")
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
-        return tuple(spellings.get(name.casefold(), name) for name in key if name != SITE)
+        return tuple(spellings.get(name.casefold(), name) for name in self._plugins.drop_site_field(key))
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         """Bind the names of a table without transforms, and hold back its new columns."""

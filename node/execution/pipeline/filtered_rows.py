@@ -18,7 +18,6 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Record, Schema, Stream
-from collect_node.plugin.context import SITE
 from collect_node.plugin.data import list_batch_fields
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
@@ -46,7 +45,7 @@ class FilteredRows:
         job = plugins.job
         self.indexes = indexes
         self._plugins = plugins
-        self._key = [name for name in key if name != SITE]
+        self._key = plugins.drop_site_field(key)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
         self._transforms = TracedTransforms(plugins)
         self._is_unordered = plugins.registry.get_source(plugins.source).tracks_changes

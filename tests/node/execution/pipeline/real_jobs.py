@@ -89,11 +89,14 @@ class RealTask:
         [plan] = planned.plans
         return await self._run_job("solo", replaces=True, plan=plan, schema=planned.schema)
 
-    async def _run_job(self, kind: Any, **fields: Any) -> JobReport:
+    def build_plugins(self, kind: Any, **fields: Any) -> JobPlugins:
         key = JobKey(self._name, "run", kind, "0")
         job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields)
+        return JobPlugins(job, self._host)
+
+    async def _run_job(self, kind: Any, **fields: Any) -> JobReport:
         reports: list[JobReport] = []
-        await JobRun(JobPlugins(job, self._host), self._host, reports.append).run()
+        await JobRun(self.build_plugins(kind, **fields), self._host, reports.append).run()
         return msgspec.structs.replace(
             reports[-1], letters=tuple(letter for report in reports for letter in report.letters)
         )

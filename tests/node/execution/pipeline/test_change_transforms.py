@@ -13,6 +13,9 @@ import pyarrow as pa
 import pymongo
 import pytest
 
+from collect_node.plugin import Batch
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.pipeline.change_transforms import create_transforms
 from plugins.changes import follower
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
 from tests.plugins.databases import ScratchDatabase
@@ -301,3 +304,29 @@ async def test_a_history_tells_when_a_row_enters_and_leaves_its_filter(open_sour
     told = [(record["_change"], record["n"]) for record in history]
     assert told == [("insert", 5), ("update", 6), ("delete", 6), ("insert", 7), ("delete", 7)]
     assert {*history[0]} == {"id", "n", "_change", "_changed_at", "_table", "_sequence"}
+
+
+@pytest.mark.slow
+async def test_a_column_named_site_stays_in_the_key(open_source: Any, tmp_path: Path) -> None:
+    source = open_source("postgresql_logical", [], has_old_rows=False)
+    source.base.run("CREATE TABLE t (_site text, id int, n int, PRIMARY KEY (_site, id))")
+    source.base.run("INSERT INTO t VALUES ('a', 1, 1), ('b', 1, 2)")
+    rules = {"t": build_rules(use_fields(where="n > 0"))}
+    await create_task(tmp_path, source, {"plugin": "sql", "path": "copy.db", "table": "{stream}"}, rules).run_shard()
+    assert query_sqlite(tmp_path / "copy.db", "SELECT _site FROM t ORDER BY n") == [("a",), ("b",)]
+
+
+async def test_the_deletes_of_a_crawl_pass_its_filter_and_its_keep_list(tmp_path: Path) -> None:
+    step = use_fields(where="price > 1", keep=["name", "price"], rename={"name": "title"})
+    source = {"plugin": "crawl", "urls": ["https://shop.example.org/"], "fields": {"name": "h1", "price": ".price"}}
+    sink = {"plugin": "jsonl", "path": "out"}
+    task = RealTask(tmp_path, mode="incremental", source=source, transform=[step], sink=[sink])
+    transforms = create_transforms(task.build_plugins("shard"))
+    await transforms.open()
+    records: list[Row] = [
+        {"name": "a", "price": 2, "_change": "update"},
+        {"name": "b", "price": 1, "_change": "insert"},
+        {"name": "c", "_change": "delete"},
+    ]
+    result = await transforms.transform_batch(Batch("", records, None, 1), DeadLetters("", secrets=set()))
+    assert result.records == [{"title": "a", "price": 2, "_change": "update"}, {"title": "c", "_change": "delete"}]
