@@ -84,9 +84,10 @@ class ReadBufferPositions(Call[dict[str, ShardState]], name="buffer.positions"):
 
 
 class PublishBuffer(Call[None], name="buffer.publish"):
-    """Have the run published once its commits are delivered."""
+    """Have the run published once its commits are delivered. `replaces`: as in `RunSummary`."""
 
     shard: BufferedShard
+    replaces: bool
 
 
 BUFFER_CALLS = (OpenBuffer, AppendBuffer, ReadBufferPositions, PublishBuffer)

@@ -165,7 +165,7 @@ class BufferSink(Sink[Any], Flushable):
         if not run.complete:
             reason = "a site publishes a range only as a whole, and some of its shards have failed"
             raise Permanent(f"{reason}; see why with `collect show` at the site, then retry the task", code="partial")
-        await self._call_node(calls.PublishBuffer(self._shard))
+        await self._call_node(calls.PublishBuffer(self._shard, run.replaces))
 
     async def _call_node(self, call: Call[R]) -> R:
         if self._ask is None:

@@ -83,9 +83,10 @@ class Commit(msgspec.Struct, tag=3, array_like=True):
 
 
 class Publish(msgspec.Struct, tag=4, array_like=True):
-    """Publish the run."""
+    """Publish the run. `holds_back_deletes`: it has dead letters at the site, so `on_delete` must not be applied."""
 
     id: _CommitId
+    holds_back_deletes: bool = False
 
 
 class End(msgspec.Struct, tag=5, array_like=True):
@@ -95,7 +96,8 @@ class End(msgspec.Struct, tag=5, array_like=True):
 class Head(msgspec.Struct, kw_only=True):
     """The newest commit of a site in a sink. It is stored as the position of the shard.
 
-    `sequence`: counts the commits. `records`: those of the run so far.
+    `sequence`: counts the commits. `records`, `refused`: those of the run so far that the sink has stored, and that it
+    has refused.
     """
 
     id: str = ""
@@ -104,6 +106,7 @@ class Head(msgspec.Struct, kw_only=True):
     run: int = 0
     records: int = 0
     state: bytes = b""
+    refused: int = 0
 
 
 class Committed(msgspec.Struct, tag=11, array_like=True):

@@ -37,6 +37,10 @@ from node.execution.host.letter_masks import mask_reason
 from node.execution.host.letter_types import encode_types, restore_types
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 
+DELETES_HELD_BACK = (
+    "on_delete is held back, because it would also remove the earlier rows of records that became dead letters; "
+    "correct these records in the source, and run the task again"
+)
 MAX_RAW_LENGTH = 64 * 1024
 """Characters of a malformed record that are kept. People read them; nobody replays megabytes."""
 ListHiddenFields = Callable[[str, int, Any], list[str] | None]

@@ -331,7 +331,7 @@ class JobRun:
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
             summary = self.plugins.build_summary(index, shards, counts.written)
-            if dead and self.plugins.holds_back_deletes(index):
+            if dead and self.plugins.sweeps_absent_rows(index):
                 summary = msgspec.structs.replace(summary, replaces=False)
             await sink.publish(summary)
             if self.job.fingerprints:

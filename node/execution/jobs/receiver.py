@@ -27,7 +27,7 @@ from collect_node.plugin import (
 )
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter
-from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
 from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
@@ -38,7 +38,7 @@ from node.remote.pacing import Pacer
 from node.remote.site_rules import SiteRules, add_site, add_site_to_key
 from node.remote.spool import Spool
 from node.remote.streams import FrameReader, SessionEnd
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, deletes_rows
 from plugins.encoding.batches import decode_site_batch
 from plugins.masking import mask_text
 from plugins.registry import format_plugin_error
@@ -317,11 +317,12 @@ class _ReceivedRun:
             await self._write_spool(self._spool, sink)
         elif commit.may_wait and not sink.plugin.needs_commit and self._weight < MAX_UNCOMMITTED_WEIGHT // 4:
             return
-        earlier = before.records if (before.generation, before.run) == (run.generation, run.number) else 0
+        earlier = before if (before.generation, before.run) == (run.generation, run.number) else wire.Head()
         head = wire.Head(id=commit.id, sequence=before.sequence + 1, generation=run.generation, run=run.number)
         while True:
             self._report_refusals(stops=sink.plugin.effect is Effect.EXACTLY_ONCE)
-            head = replace(head, records=earlier + self._records, state=commit.state)
+            head = replace(head, records=earlier.records + self._records, state=commit.state)
+            head.refused = earlier.refused + len(self._letters.uncommitted)
             if not (refused := await sink.commit(Checkpoint(msgspec.to_builtins(head)))):
                 break
             self._records -= refused
@@ -354,9 +355,18 @@ class _ReceivedRun:
             raise Permanent("a run must have a commit before it is published", code="malformed")
         await self.close()
         self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
-        await self._sink.plugin.publish(_summarize_run(self._context, self._head.records))
+        summary = _summarize_run(self._context, self._head.records)
+        if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():
+            self._plugins.warn(DELETES_HELD_BACK)
+            summary = replace(summary, replaces=False)
+        await self._sink.plugin.publish(summary)
         self._report_notices()
         self._session.send(wire.Published(publish.id, bool(self._head.records)))
+
+    def _sweeps_absent_rows(self) -> bool:
+        run = self._run
+        is_full_upsert = run.task_mode == "full" and run.replaces and run.mode == "upsert"
+        return is_full_upsert and deletes_rows(self._plugins.spec.sink[0])
 
     async def close(self) -> None:
         if self._spool is not None:

@@ -14,7 +14,7 @@ from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
-from node.execution.host.dead_letters import DeadLetters, add_digests
+from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
 from node.execution.host.plugins import Cadence, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from state.facts import (
@@ -220,16 +220,8 @@ class ShardProgress:
 
     def _warn_of_deleted_rows(self) -> None:
         sinks = range(len(self._plugins.spec.sink))
-        if any(map(self._plugins.holds_back_deletes, sinks)):
-            self._plugins.warn(
-                "on_delete is held back, because it would also remove the earlier rows of records that became dead "
-                "letters; correct these records in the source, and run the task again"
-            )
-        elif any(map(self._plugins.sweeps_absent_rows, sinks)):  # the main mesh does not know a site's dead letters
-            self._plugins.warn(
-                "on_delete also deletes or marks the earlier rows of records that became dead letters; to get them "
-                "back, correct the records and run the task again"
-            )
+        if any(map(self._plugins.sweeps_absent_rows, sinks)):
+            self._plugins.warn(DELETES_HELD_BACK)
 
     def keep_uncommitted_letters(self) -> None:
         """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""

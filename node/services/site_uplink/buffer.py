@@ -53,7 +53,8 @@ _TABLES = """
 class Entry(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A commit, or the publication of a run. `local_run`: its id at the site. `at`: seconds since the epoch.
 
-    `size`: its bytes on the disk. `refreshes`: see `Log`. See `BufferCommit`, `Begin` and `Commit` for the others.
+    `size`: its bytes on the disk. `refreshes`: see `Log`. See `BufferCommit`, `Begin`, `Commit` and `Publish`
+    for the others.
     """
 
     id: str
@@ -69,6 +70,7 @@ class Entry(msgspec.Struct, kw_only=True, omit_defaults=True):
     starts_generation: bool = False
     state: bytes = b""
     refreshes: int = 0
+    holds_back_deletes: bool = False
 
 
 class ResumeState(msgspec.Struct):
@@ -306,7 +308,7 @@ class Buffer:
             del self._uncommitted[key, shard.shard]
         return None
 
-    def publish_run(self, shard: BufferedShard) -> None:
+    def publish_run(self, shard: BufferedShard, *, replaces: bool) -> None:
         """Add the publication of a run, unless the sink would not change. The last commit has the final positions."""
         key = shard.task, shard.stream
         with self.change_log(key) as log:
@@ -314,7 +316,8 @@ class Buffer:
                 return
             if run.run.number or run.run.replaces or not log.has_published:
                 run = self._add_commit(key, log, run, _build_entry(run, "commit"))
-                self._add_entry(key, log, _build_entry(run, "publish"))
+                holds_back_deletes = run.run.replaces and not replaces
+                self._add_entry(key, log, replace(_build_entry(run, "publish"), holds_back_deletes=holds_back_deletes))
             if _replace_run(log, replace(run, is_published=True)):
                 log.is_adopting = False
                 log.collected_at = time.time()

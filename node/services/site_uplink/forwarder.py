@@ -248,7 +248,7 @@ class Forwarder:
     @handles
     async def _publish_run(self, call: calls.PublishBuffer) -> None:
         buffer, _ = self._authorize_shard(call.shard)
-        await self._call_buffer(buffer.publish_run, call.shard)
+        await self._call_buffer(buffer.publish_run, call.shard, replaces=call.replaces)
         self._wake_delivery(call.shard)
 
     def _wake_delivery(self, shard: calls.BufferedShard) -> None:

@@ -52,7 +52,7 @@ async def iter_frames(
             begin = replace(begin, starts_run=entry.starts_run, starts_generation=entry.starts_generation)
             yield encode_frame(begin if entry is entries[0] else replace(begin, accepts=False))
         if entry.kind == "publish":
-            yield encode_frame(wire.Publish(entry.id))
+            yield encode_frame(wire.Publish(entry.id, entry.holds_back_deletes))
             run = None
             continue
         number = 0
