@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
+from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
@@ -198,6 +198,17 @@ def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str],
     if "" in key:
         return [], f"a transform may drop or change the column {stream.schema.key[key.index('')]!r} of its primary key"
     return key, "" if key else "it has no primary key"
+
+
+def trace_cursor_field(spec: TaskSpec, stream: str, registry: PluginRegistry) -> str:
+    """Return the name under which the sinks get the cursor of a stream; "" if a transform may keep it from them."""
+    rule = merge_stream_rules(spec, stream)
+    try:
+        steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
+        label = stream or get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
+    except CollectError:  # only other nodes have the plugin
+        return ""
+    return trace_key_field(label, choose_cursor_field(spec, rule), types.INT64, steps)  # a cast keeps the order
 
 
 def trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:

@@ -70,6 +70,7 @@ from node.spec.streams import (
     list_all_transforms,
     merge_stream_rules,
     narrow_spec,
+    trace_cursor_field,
 )
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program, may_use_connection, may_use_secret
 from plugins.net import NetworkRules
@@ -571,12 +572,11 @@ class JobPlugins:
             key=table.get("key", ()) if table.get("mode") == "upsert" else (),
         )
 
-    def holds_back_deletes(self, index: int) -> bool:
-        """Check whether the run must not remove absent rows if it has dead letters, whose rows would seem absent."""
-        return self.sweeps_absent_rows(index) and not self.writes_to_buffer
-
     def sweeps_absent_rows(self, index: int) -> bool:
-        """Check whether the run is a full upsert that deletes or marks the rows that it has not seen."""
+        """Check whether the run is a full upsert that deletes or marks the rows that it has not seen.
+
+        It must not do that if it has dead letters, whose rows would seem absent.
+        """
         table = self.spec.sink[index]
         is_full = self.job.mode == "full" and self.job.replaces and not self.captures_changes
         return is_full and table.get("mode") == "upsert" and deletes_rows(table)
@@ -591,6 +591,10 @@ class JobPlugins:
         """A full refresh of an incremental task replaces too, but later runs will append to its rows."""
         modes = self.get_sink_traits(index).modes
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
+
+    def trace_cursor_field(self) -> str:
+        """Return the name under which the sinks get the cursor; "" if they do not."""
+        return trace_cursor_field(self.spec, self.stream, self.registry)
 
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
         job = self.job
@@ -609,7 +613,7 @@ class JobPlugins:
             consumed=self.spec.expect.consumed,
             reports_deletes=self.registry.get_source(self.source).compares_runs,
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
-            version_field=self.spec.incremental.field if job.letters and self.spec.incremental else "",
+            version_field=self.trace_cursor_field() if job.letters else "",
             changes=self.captures_changes,
         )
 

@@ -103,7 +103,7 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
     if section is None or plugins.job.letters or table.get("mode") != "upsert" or not table.get("key"):
         return None
     is_unordered = plugins.registry.get_source(plugins.source).tracks_changes
-    return VersionFilter(plugins, index, section.field) if is_unordered else None
+    return VersionFilter(plugins, index, plugins.trace_cursor_field() or section.field) if is_unordered else None
 
 
 def list_values(records: Sequence[Record], name: str) -> list[Any]:

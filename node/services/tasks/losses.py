@@ -215,8 +215,7 @@ class TaskLosses:
         }
 
     def _lacks_order(self, stream: StreamDetail) -> bool:
-        field = streams.choose_cursor_field(self._spec, streams.merge_stream_rules(self._spec, stream.name))
-        if field and stream.mode == "incremental":
+        if stream.mode == "incremental" and streams.trace_cursor_field(self._spec, stream.name, self._registry):
             return False
         sinks = self._list_replaceable_sinks(self._spec)
         return any(self._get_write_mode(stream, index) == "upsert" for index in sinks)
