@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin.context import SITE
 from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
@@ -26,6 +27,7 @@ from node.spec import streams
 from node.spec.fields import list_needed_fields
 from plugins.option_decoding import find_nearest_name
 from plugins.registry import PluginRegistry
+from plugins.site_buffer import BUFFER_SINK
 from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
 from state.facts import WHOLE_RECORD, BoundNames, Fields
 
@@ -334,7 +336,10 @@ class NameBinder:
         return self.hides and not self.describe_stream(stream).evolves
 
     def _list_known_fields(self, stream: str) -> frozenset[str]:
-        return _MARKERS.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
+        """A record that the main mesh has refused comes back to its site with the field `_site`."""
+        is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
+        markers = _MARKERS | {SITE} if is_returned else _MARKERS
+        return markers.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:
         """Check whether a batch belongs to the first reading of its stream. The run may never end."""
