@@ -36,9 +36,13 @@ class Chunk(msgspec.Struct):
 
 
 class Task(Journal[int], omit_defaults=True):
-    """Hidden rows are the numbers of chunks. `loads`: table of a mirror -> the id and the rows of its load."""
+    """Hidden rows are the numbers of chunks. `loads`: table of a mirror -> the id and the rows of its load.
+
+    `filled`: table -> the user's columns that upserts of the task have written, in lower case.
+    """
 
     loads: dict[str, tuple[str, TableChange[int]]] = {}
+    filled: dict[str, list[str]] = {}
 
 
 class TableState(msgspec.Struct):

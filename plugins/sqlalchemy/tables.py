@@ -11,7 +11,7 @@ import contextlib
 import datetime as dt
 import hashlib
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -268,13 +268,17 @@ class DestinationTable:
             self._db.execute(self._require_table().delete().where(match_keys(columns, absent[start : start + step])))
         return len(stored) - len(absent)
 
-    def write_chunks(self, chunks: Iterable[Chunk], key: Sequence[str]) -> int:
-        """Insert rows, or with a key upsert and delete them. Returns by how many rows the table has grown."""
+    def write_chunks(self, chunks: Iterable[Chunk], key: Sequence[str], task: str = "") -> int:
+        """Insert rows, or with a key upsert and delete them. Returns by how many rows the table has grown.
+
+        An upsert replaces the whole row, except for the user's columns that `task` has never written.
+        """
         grown = 0
         for chunk in (chunk for chunk in chunks if chunk.rows):
             columns = self._load_columns(chunk, self.schema.fields)
-            if key:  # an upsert replaces the whole row
-                columns = {column.name.lower(): [None] * len(chunk.rows) for column in self.own.columns} | columns
+            if key:
+                replaced = [*(column.name.lower() for column in self.own.columns), *self._track_filled(task, columns)]
+                columns = {name: [None] * len(chunk.rows) for name in replaced} | columns
             columns = {name: self._encode_values(name, values) for name, values in columns.items()}
             names = [self._columns[name].key for name in columns]
             rows = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
@@ -285,6 +289,15 @@ class DestinationTable:
                 self._db.execute(self._require_table().insert().inline(), rows)
             grown += len(rows)
         return grown
+
+    def _track_filled(self, task: str, written: Collection[str]) -> list[str]:
+        """Record which of the user's columns the task writes. Return all that it has written and that take NULL."""
+        if not (task and self.foreign):
+            return []
+        filled = self._state.get_task(task).filled
+        known = {*filled.get(self.name, ()), *written}
+        filled[self.name] = sorted(known & {name.lower() for name in self.foreign})
+        return [name for name in filled[self.name] if self._columns[name].nullable]
 
     def _encode_values(self, name: str, values: list[Any]) -> list[Any]:
         own = next(field.type for field in self.schema.fields if field.name.lower() == name)

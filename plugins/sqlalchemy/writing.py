@@ -393,7 +393,7 @@ class Writer:
         if not self._context.site:
             table.own.owner = "" if table.is_foreign(task) else task
         if table.table is not None:
-            min_rows[table.name] = max(0, min_rows.get(table.name, 0) + table.write_chunks(chunks or (), key))
+            min_rows[table.name] = max(0, min_rows.get(table.name, 0) + table.write_chunks(chunks or (), key, task))
 
     def _require_ownership(self, table: DestinationTable, task: str) -> None:
         if table.is_foreign(task):
@@ -504,7 +504,7 @@ class Writer:
             is_unique = {*map(str.lower, table.stored.key)} == {*map(str.lower, copy.key)}
             written = [] if is_unique else [[row[field] for field in copy.key] for row in rows.records]
             deleted = table.delete_keys(copy.key, [*repair.deleted, *written])
-            table.write_chunks([write.chunk], copy.key if is_unique else ())
+            table.write_chunks([write.chunk], copy.key if is_unique else (), copy.task)
             task.min_rows[name] = max(0, task.min_rows.get(name, 0) - deleted)
             return True
 
