@@ -41,7 +41,6 @@ from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Ask, Call, CheckSiteRunsTask, CountUndelivered, ListSites, handles
-from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import find_change_position
 from node.core.conflict_view import explain_superseded_task
@@ -493,7 +492,7 @@ class TaskChanger:
         if call.action == "delete":
             before.warnings += [loss.effect for loss in list_backlog_losses(sites, {before.id})]
             return before
-        task = describe_changed_task(TaskReader(store.core, reader.id, read_wall_ms()), run_key)
+        task = describe_changed_task(store.open_possibly_deleted_task(call.id), run_key)  # it may be archived by now
         for command in commands:
             if isinstance(command, StartRun) and call.arguments.accept_new:
                 task.warnings += explain_acceptance(command, reader)
