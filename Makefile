@@ -15,6 +15,7 @@ CAP ?= 2000
 WORKERS ?= 5
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
+FUZZ_ROUNDS ?= 1
 FUZZ_UPDATES ?= 1000000
 
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
@@ -121,6 +122,7 @@ chaos: $(VENV)/ready
 
 fuzz: $(VENV)/ready
 	$(PYTEST) -m hypothesis --hypothesis-profile=explore $(PYTEST_ARGS)
+	COMBINATION_ROUNDS=$(FUZZ_ROUNDS) COMBINATION_SEED=$(SEED) $(PYTEST) tests/combinations -k model $(PYTEST_ARGS)
 	$(PIP) --no-build-isolation --editable '.[fuzz]'
 	$(BIN)/python -m tests.fuzz.campaign --updates $(FUZZ_UPDATES) --seed $(SEED)
 	for target in $$($(BIN)/python -m tests.fuzz.targets); do \

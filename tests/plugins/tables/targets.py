@@ -4,7 +4,7 @@ import contextlib
 import sqlite3
 import uuid
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from deltalake import write_deltalake
 from pyiceberg.catalog.sql import SqlCatalog
 from pymongo import MongoClient
 
-from collect_node.plugin import Record, Schema, Sink
+from collect_node.plugin import Field, Record, Schema, Sink
 from collect_node.plugin.table_suite import TableTarget
 from collect_node.plugin.testing import FolderRoots
 from plugins.clickhouse.sink import ClickHouseSink
@@ -40,13 +40,16 @@ class SqlTarget(TableTarget):
         rows = self.fetch_rows(f"SELECT * FROM {name}") if columns else []
         return [dict(zip(columns, row, strict=True)) for row in rows]
 
+    def _declare_column(self, field: Field, schema: Schema) -> str:
+        if field.name in schema.key and field.type.kind == "text":
+            return "varchar(100) NOT NULL"  # MySQL cannot index `text`
+        return f"{self.declarations[field.type.kind]} {'NULL' if field.nullable else 'NOT NULL'}"
+
     def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
-        columns = [
-            f"{field.name} {self.declarations[field.type.kind]}{'' if field.nullable else ' NOT NULL'}"
-            for field in schema.fields
-        ]
-        key = ", ".join(schema.key)
-        self.fetch_rows(f"CREATE TABLE {name} ({', '.join(columns)}, PRIMARY KEY ({key})){self.table_options}")
+        columns = [f"{field.name} {self._declare_column(field, schema)}" for field in schema.fields]
+        if schema.key:
+            columns.append(f"PRIMARY KEY ({', '.join(schema.key)})")
+        self.fetch_rows(f"CREATE TABLE {name} ({', '.join(columns)}){self.table_options}")
         for row in rows:
             self.fetch_rows(f"INSERT INTO {name} VALUES ({', '.join(map(repr, row.values()))})")
 
@@ -149,7 +152,7 @@ class MongoTarget(TableTarget):
         self._url = f"{url}/{uuid.uuid4().hex}?directConnection=true"
 
     @contextlib.contextmanager
-    def _open_collection(self, name: str) -> Iterator[Any]:
+    def open_collection(self, name: str) -> Iterator[Any]:
         with MongoClient[Record](self._url) as client:
             yield client.get_default_database()[name]
 
@@ -157,13 +160,16 @@ class MongoTarget(TableTarget):
         return {"url": self._url, "collection": name}
 
     def read_table(self, name: str) -> list[Record]:
-        with self._open_collection(name) as collection:
+        with self.open_collection(name) as collection:
             return [*collection.find()]
 
     def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
-        with self._open_collection(name) as collection:
-            collection.create_index([*schema.key], unique=True)
-            collection.insert_many(map(dict, rows))
+        with self.open_collection(name) as collection:
+            collection.database.create_collection(name)
+            if schema.key not in ((), ("_id",)):
+                collection.create_index([*schema.key], unique=True)
+            if rows:
+                collection.insert_many(map(dict, rows))
 
     def describe_table(self, name: str) -> Mapping[str, str]:
         return {}
@@ -204,3 +210,17 @@ class LakeTarget(TableTarget):
         metadata = self._folder / name / "metadata"
         (metadata / "v1.metadata.json").write_bytes((metadata / Path(table.metadata_location).name).read_bytes())
         (metadata / "version-hint.text").write_text("1")
+
+
+TARGETS: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {
+    "postgresql": lambda fixture: ServerTarget(fixture("postgresql")),
+    "mysql": lambda fixture: ServerTarget(fixture("mysql8")),
+    "sqlite": lambda fixture: SqliteTarget(fixture("tmp_path")),
+    "duckdb": lambda fixture: DuckDbTarget(fixture("tmp_path")),
+    "sqlalchemy": lambda fixture: SqlAlchemyTarget(fixture("tmp_path")),
+    "clickhouse": lambda fixture: ClickHouseTarget(fixture("clickhouse")),
+    "mongodb": lambda fixture: MongoTarget(fixture("mongodb")),
+    "delta": lambda fixture: LakeTarget("delta", fixture("tmp_path")),
+    "iceberg": lambda fixture: LakeTarget("iceberg", fixture("tmp_path")),
+}
+"""Each gets a function that returns fixtures. The table suite and the test of combinations run on all of them."""

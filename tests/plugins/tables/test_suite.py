@@ -1,29 +1,17 @@
 """Runs the table suite on every built-in sink that writes tables."""
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable
 
 from collect_node.plugin import Permanent, Record, build_schema
-from collect_node.plugin.table_suite import CASES, SinkDriver, TableTarget, check_table_sink
+from collect_node.plugin.table_suite import CASES, SinkDriver, check_table_sink
 from tests.plugins.tables import targets
+from tests.plugins.tables.targets import TARGETS
 
 pytestmark = pytest.mark.slow
-TARGETS: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {
-    "postgresql": lambda fixture: targets.ServerTarget(fixture("postgresql")),
-    "mysql": lambda fixture: targets.ServerTarget(fixture("mysql8")),
-    "sqlite": lambda fixture: targets.SqliteTarget(fixture("tmp_path")),
-    "duckdb": lambda fixture: targets.DuckDbTarget(fixture("tmp_path")),
-    "sqlalchemy": lambda fixture: targets.SqlAlchemyTarget(fixture("tmp_path")),
-    "clickhouse": lambda fixture: targets.ClickHouseTarget(fixture("clickhouse")),
-    "mongodb": lambda fixture: targets.MongoTarget(fixture("mongodb")),
-    "delta": lambda fixture: targets.LakeTarget("delta", fixture("tmp_path")),
-    "iceberg": lambda fixture: targets.LakeTarget("iceberg", fixture("tmp_path")),
-}
 
 
 @pytest.mark.parametrize("case", CASES)

@@ -1,0 +1,11 @@
+"""The test of combinations. Features that are right alone can be wrong where two of them meet.
+
+A *case* is a task that is put together from parts, and a history of events. After each step, the sink must hold what a
+model in plain SQL says. The only other right outcomes are a refusal at submit, and a table that stops with its earlier
+rows intact. Both are right only where `outcomes` lists them.
+
+- `sources`, `sinks`, `transforms`: the plugins. A new one joins by a line in the table at the end of its module.
+- `cases`: the parts and their values. `plan`: the cases that cover every pair of values.
+- `model`: what the sink must hold. `outcomes`: which cases are refused, and which may stop.
+- `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
+"""

@@ -1,0 +1,99 @@
+"""The parts of a task and their values. A case has one value of each part, and some events."""
+
+from typing import NamedTuple, Self
+
+from tests.combinations.sources import SOURCES
+from tests.combinations.transforms import TRANSFORMS
+from tests.plugins.tables.targets import TARGETS
+
+PARTS = {
+    "source": (*SOURCES,),
+    "mode": ("full", "incremental", "continuous"),
+    "scope": ("one-table", "all-tables"),
+    "route": ("direct", "site"),
+    "key": ("no-key", "primary-key", "other-key", "transformed-key"),
+    "transform": (*TRANSFORMS,),
+    "sink": (*TARGETS,),
+    "table": ("our-table", "user-table"),
+    "on_delete": ("default", "delete", "keep", "soft_delete"),
+}
+EVENTS = (
+    "truncate",
+    "add_column",
+    "drop_column",
+    "rename_column",
+    "widen_column",
+    "rename_table",
+    "add_bad_input",
+    "edit_task",
+    "edit_running_task",
+    "replay",
+    "replay_late",
+    "repair",
+)
+"""The methods of `History`. Besides these, every history has inserts, updates, deletes, changed keys and a restart."""
+
+
+class Case(NamedTuple):
+    source: str
+    mode: str
+    scope: str
+    route: str
+    key: str
+    transform: str
+    sink: str
+    table: str
+    on_delete: str
+    events: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return " ".join((*self[: len(PARTS)], *self.events))  # type: ignore[arg-type]  # the parts are text
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        words = text.split()
+        return cls._make([*words[: len(PARTS)], tuple(words[len(PARTS) :])])
+
+    @property
+    def kind(self) -> str:
+        return SOURCES[self.source].kind
+
+    @property
+    def follows_log(self) -> bool:
+        return self.kind == "changes"
+
+    @property
+    def has_cursor(self) -> bool:
+        return self.mode == "incremental" and not self.follows_log
+
+    @property
+    def has_key(self) -> bool:
+        return self.key != "no-key"
+
+    @property
+    def deleted_rows(self) -> str:
+        """What happens to the copy of a row that the source has deleted: a value of `on_delete`."""
+        if self.has_cursor:
+            return "keep"
+        if not (self.has_key or self.follows_log):
+            return "delete"
+        if self.on_delete == "default":
+            return "delete" if self.follows_log else "keep"
+        return self.on_delete
+
+    def is_possible(self) -> bool:
+        """Check that such a task can be written down. It may still be refused."""
+        return (
+            self.mode != ("full" if self.follows_log else "continuous")
+            and not (self.kind == "file" and self.scope == "all-tables")
+            and (self.has_key or SOURCES[self.source].key_column == "id")
+        )
+
+    def allows_event(self, event: str) -> bool:
+        """Check that the event can happen to this task, and that the task offers the command for it."""
+        if event == "repair":
+            is_log = self.kind == "file" and self.has_cursor
+            return self.route == "direct" and self.has_key and not is_log
+        if event in ("replay", "replay_late"):
+            return not self.follows_log and (self.has_key or event == "replay")
+        return True

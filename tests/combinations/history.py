@@ -1,0 +1,351 @@
+"""The events of a case. Each changes the source or the task, runs it, and compares the sink with the model."""
+
+import contextlib
+import itertools
+import random
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from collect_node import ProblemError, Unconfirmed
+from collect_node.plugin import Record
+from tests.combinations.cases import Case
+from tests.combinations.driver import TaskDriver, build_spec
+from tests.combinations.mesh import Mesh, poll
+from tests.combinations.model import BAD_PRICE, Model
+from tests.combinations.outcomes import find_refusal, is_allowed_stop
+from tests.combinations.sinks import SinkTable
+from tests.combinations.sources import SOURCES, TABLE, Setup
+from tests.combinations.transforms import TRANSFORMS
+
+SECRET = "confidential"
+"""Every value that a case masks contains this word."""
+Rows = Counter[frozenset[tuple[str, Any]]]
+_numbers = itertools.count(1)
+
+
+def count_rows(rows: Iterable[Record]) -> Rows:
+    """A column that is NULL equals one that is missing."""
+    return Counter(frozenset((name, value) for name, value in row.items() if value is not None) for row in rows)
+
+
+def describe_difference(expected: Rows, stored: Rows) -> str:
+    """List the rows that differ. Of two rows with the same code, show only the values that differ."""
+    missing = [*map(dict, (expected - stored).elements())]
+    lines = []
+    for row in map(dict, (stored - expected).elements()):
+        if twin := next((other for other in missing if other["code"] == row.get("code")), None):
+            missing.remove(twin)
+            values = [dict(first.items() - second.items()) for first, second in ((row, twin), (twin, row))]
+            lines.append(f"changed: {row['code']:.16} has {values[0]} instead of {values[1]}")
+        else:
+            lines.append(f"unexpected: {dict(sorted(row.items()))}")
+    return "\n".join([*lines, *(f"missing: {dict(sorted(row.items()))}" for row in missing)])
+
+
+class History:
+    """Call `begin`, `change_rows` while the nodes are down, `resume` and `close`. The case is the seed of all rows."""
+
+    def __init__(self, case: Case, mesh: Mesh, servers: Callable[[str], Any]) -> None:
+        self.case = case
+        self.step = "set up"
+        self._mesh = mesh
+        self._servers = servers
+        self._chance = random.Random(str(case))
+        self._serials = itertools.count(1)
+        self._marker = SECRET if case.transform == "mask" else "public"
+        self._model = Model(case)
+        self._stored = Rows()
+        """What the sink held after the last step."""
+        self._is_running = False
+
+    # ---- the course of a history
+
+    def begin(self) -> None:
+        """Submit the task, and play the first half of the events."""
+        self._create_task()
+        self.step = "submit"
+        refusal = find_refusal(self.case)
+        try:
+            self._task.submit()
+        except ProblemError as error:
+            if not (refusal and re.search(refusal.message, str(error))):
+                raise AssertionError(f"it is refused: {error}") from None
+            return
+        self._is_running = True
+        assert refusal is None, f"it is accepted, although {refusal.reason}"
+        self.step = "load"
+        if self._check_run():
+            self._play_events(self.case.events[::2])
+        else:
+            self._task.delete()
+            self._is_running = False
+
+    def change_rows_unseen(self) -> None:
+        if self._is_running:
+            self.step = "restart"
+            self._change_rows()
+
+    def resume(self) -> None:
+        """Catch up after the restart, and play the other events."""
+        if self._is_running:
+            self._run()
+            self._play_events(self.case.events[1::2])
+            self.step = "end"
+            self._sink.check_definition()
+            self._check_secrecy()
+
+    def close(self) -> None:
+        self._model.db.close()
+        if self._is_running:
+            self._is_running = False
+            self._task.delete()
+
+    def _create_task(self) -> None:
+        case = self.case
+        source = SOURCES[case.source]
+        folder = self._mesh.root / f"case-{next(_numbers)}"
+        folder.mkdir()
+        setup = Setup(
+            server=source.server and self._servers(source.server),
+            folder=folder,
+            has_key=case.has_key,
+            logs_old_rows=case.follows_log and case.key in ("no-key", "other-key"),
+            is_incremental=case.has_cursor,
+            reads_all_tables=case.scope == "all-tables",
+        )
+        self._source = source.create_table(source.plugin, setup)
+        self._sink = SinkTable(case, self._servers, folder)
+        self._change_source(*(self._format_insert(qty) for qty in (1, 2, 3, *range(11, 20))))
+        self._model.run()
+        key = self._model.choose_key()
+        if case.table == "user-table":
+            self._sink.create_table(self._model.read_copy()[0], key)
+        self._model.start_over()
+        spec = build_spec(case, self._source.locate_table(), self._sink.locate_table(), key)
+        self._task = TaskDriver(case, self._mesh, {"name": folder.name, **spec})
+
+    def _play_events(self, events: Iterable[str]) -> None:
+        for event in events:
+            self.step = event
+            getattr(self, event)()
+
+    # ---- the checks
+
+    def _run(self) -> bool:
+        """Run the task and check the outcome. Returns False if the table has stopped."""
+        self._task.start_run()
+        return self._check_run()
+
+    def _check_run(self) -> bool:
+        if self.case.mode != "continuous":
+            self._task.wait_for_run()
+        self._model.db.execute("SAVEPOINT run")
+        cursor = self._model.cursor
+        expected = self._model.predict_run()
+        stop = self._wait_for_outcome(expected)
+        if stop:
+            self._model.db.execute("ROLLBACK TO run")
+            self._model.cursor = cursor
+        self._model.db.execute("RELEASE run")
+        return not stop
+
+    def _wait_for_outcome(self, expected: list[Record] | None) -> str:
+        """Return the reason of an allowed stop, or "" if the sink has the rows. Without any, the table must stop."""
+        wanted = None if expected is None else count_rows(expected)
+        is_delayed = self.case.route == "site" or self.case.mode == "continuous"
+
+        def has_outcome() -> bool:
+            with contextlib.suppress(Exception):  # the task may just be replacing the table
+                return count_rows(self._sink.read_rows()) == wanted or bool(self._task.find_stop())
+            return False
+
+        if is_delayed:
+            poll(has_outcome)
+        stop = self._task.find_stop()
+        stored = count_rows(self._sink.read_rows())
+        if stop:
+            assert is_allowed_stop(self.case, self.step, stop), f"it has stopped: {stop}"
+            assert stored == self._stored, f"it has stopped, but\n{describe_difference(self._stored, stored)}"
+        else:
+            assert wanted is not None, "it goes on, although a name has no match"
+            assert stored == wanted, f"the sink differs from the model\n{describe_difference(wanted, stored)}"
+        self._stored = stored
+        return stop
+
+    def _check_secrecy(self) -> None:
+        if self._marker == SECRET:
+            leak = re.search(f".{{0,200}}{SECRET}.{{0,50}}", self._task.describe_task())
+            assert not leak, f"a masked value is shown: {leak[0]}"
+
+    # ---- changes of rows
+
+    def _change_source(self, *statements: str) -> None:
+        """A log has each change. Other tasks see only the result."""
+        for statement in statements:
+            self._model.change_source(statement)
+            if self.case.follows_log:
+                self._model.predict_run()
+        self._source.apply_change(statements, self._model.read_source())
+
+    def _format_insert(self, qty: int, price: str = "", key: int = 0) -> str:
+        serial = next(self._serials)
+        code = f"{self._marker}-{serial}"
+        row = {"id": key or serial, "code": code, "qty": qty, "price": price or str(serial), "version": serial}
+        row |= {"email": f"{code}@example.org", "note": f"é {serial}", "city": "Köln"}
+        names = [name for name in row if name in self._model.list_source_columns()]
+        return f"INSERT INTO {TABLE} ({', '.join(names)}) VALUES ({', '.join(repr(row[name]) for name in names)})"
+
+    def _format_update(self, key: int, assignment: str) -> str:
+        return f"UPDATE {TABLE} SET {assignment}, version = {next(self._serials)} WHERE id = {key}"
+
+    def _pick_rows(self, count: int) -> list[Record]:
+        """Pick rows that all transforms let through."""
+        return self._chance.sample([row for row in self._model.read_source() if row["qty"] >= 10], count)
+
+    def _change_rows(self) -> None:
+        """Insert, update and delete rows, move them out of the filter and into it, and change both keys."""
+        updated, leaving, deleted, replaced, moved, recoded = (row["id"] for row in self._pick_rows(6))
+        entering = min(self._model.read_source(), key=lambda row: row["qty"])["id"]
+        changes = [
+            [self._format_insert(12), self._format_insert(13), self._format_insert(4)],
+            [self._format_update(updated, "qty = qty + 1"), self._format_update(updated, "note = NULL")],
+            [self._format_update(leaving, "qty = 5"), self._format_update(entering, "qty = 15")],
+            [f"DELETE FROM {TABLE} WHERE id = {deleted}"],
+            [f"DELETE FROM {TABLE} WHERE id = {replaced}", self._format_insert(14, key=replaced)],
+            [self._format_update(moved, f"id = {next(self._serials)}")],
+            [self._format_update(recoded, f"code = '{self._marker}-{next(self._serials)}'")],
+        ]
+        self._chance.shuffle(changes)
+        self._change_source(*itertools.chain(*changes))
+
+    def _touch_rows(self, assignment: str = "qty = qty + 1") -> None:
+        """Update a row. Also update those at the cursor, since a run may or may not write them again."""
+        [picked] = self._pick_rows(1)
+        rows = [row for row in self._model.read_source() if row["version"] >= self._model.cursor or row == picked]
+        self._change_source(*(self._format_update(row["id"], assignment) for row in rows))
+
+    def _add_bad_rows(self) -> None:
+        """Insert one bad row and spoil another, let the task run, and check the dead letters."""
+        [spoiled, good] = self._pick_rows(2)
+        statements = [self._format_insert(12, BAD_PRICE), self._format_update(good["id"], "qty = qty + 1")]
+        if self.case.has_key:
+            statements.insert(0, self._format_update(spoiled["id"], f"price = '{BAD_PRICE}'"))
+        self._change_source(*statements)
+        self._run()
+        count = len(statements) - 1
+        assert poll(lambda: len(self._task.list_dead_letters()) >= count), "a bad row is lost without a dead letter"
+        self._check_secrecy()
+
+    def _correct_bad_rows(self, price: int) -> None:
+        keys = [row["id"] for row in self._model.read_source() if row["price"] == BAD_PRICE]
+        self._change_source(*(self._format_update(key, f"price = '{price}'") for key in keys))
+
+    @contextlib.contextmanager
+    def _rename_column(self, old: str, new: str) -> Iterator[None]:
+        self._change_source(f"ALTER TABLE {TABLE} RENAME COLUMN {old} TO {new}")
+        yield
+        self._change_source(f"ALTER TABLE {TABLE} RENAME COLUMN {new} TO {old}")
+
+    # ---- the events
+
+    def truncate(self) -> None:
+        self._change_source(f"TRUNCATE TABLE {TABLE}")
+        self._run()
+        self._change_source(*(self._format_insert(qty) for qty in (1, 2, *range(11, 20))))
+        assert self._run()
+
+    def add_column(self) -> None:
+        """The new column is a copy of one that the task may mask."""
+        self._change_source(f"ALTER TABLE {TABLE} ADD COLUMN contact text")
+        self._touch_rows("contact = email")
+        self._run()
+
+    def drop_column(self) -> None:
+        self._change_source(f"ALTER TABLE {TABLE} DROP COLUMN city")
+        self._touch_rows()
+        self._run()
+
+    def rename_column(self) -> None:
+        """Rename a column that the task may mask, and undo that."""
+        with self._rename_column("email", "mail"):
+            self._touch_rows()
+            self._run()
+            self._check_secrecy()
+        self._touch_rows()
+        assert self._run(), "the table stays stopped"
+
+    def widen_column(self) -> None:
+        self._source.widen_column("qty")
+        self._touch_rows("qty = 5000000000")
+        self._run()
+
+    def rename_table(self) -> None:
+        """The copy stays. A task that hides fields does not copy the table under its new name."""
+        self._source.rename_table(TABLE, "goods")
+        self._run()
+        if TRANSFORMS[self.case.transform].hides:
+            assert not self._sink.read_rows("goods"), "a new table is not held back"
+        self._source.rename_table("goods", TABLE)
+        self._touch_rows()
+        assert self._run(), "the table stays stopped"
+
+    def add_bad_input(self) -> None:
+        self._add_bad_rows()
+        self._correct_bad_rows(7)
+        self._run()
+        self._task.discard_dead_letters()
+
+    def edit_task(self) -> None:
+        self._source.drop_old_versions(self._model.read_source())
+        self._add_transform()
+
+    def _add_transform(self) -> None:
+        """This edit makes the task start over."""
+        edition = next(self._serials)
+        step = {"plugin": "fields", "set": {"edition": edition}}
+        self._task.edit(transform=[*self._task.spec["transform"], step], limits={})
+        self._model.constants["edition"] = edition
+        self._model.start_over()
+        self._run()
+
+    def edit_running_task(self) -> None:
+        """A rate limit keeps the run going until the edit lifts it."""
+        self._task.edit(limits={"rate": "2/s", "batch_records": 1})
+        self._change_rows()
+        self._source.drop_old_versions(self._model.read_source())
+        self._task.start_run()
+        assert poll(lambda: self._task.fetch_task().state != "pending")
+        self._add_transform()
+
+    def replay(self) -> None:
+        """Correct the dead letters and the source alike."""
+        self._add_bad_rows()
+        self._task.replay(7, yes=True)
+        self._model.replay(7)
+        self._wait_for_outcome(self._model.read_copy())
+        self._change_source(f"UPDATE {TABLE} SET price = '7' WHERE price = '{BAD_PRICE}'")
+
+    def replay_late(self) -> None:
+        """Replay dead letters whose rows have a later version by now. That version stays, or the node asks."""
+        self._add_bad_rows()
+        self._correct_bad_rows(7)
+        self._run()
+        with contextlib.suppress(Unconfirmed):
+            self._task.replay(8, yes=False)
+        self._wait_for_outcome(self._model.read_copy())
+        self._task.discard_dead_letters()
+
+    def repair(self) -> None:
+        """Damage the sink, and change the source so that no cursor shows it."""
+        prices = Counter(row["price"] for row in self._model.read_copy())
+        rows = [row for row in self._model.read_source() if row["qty"] >= 10 and prices[int(row["price"])] == 1]
+        self._sink.damage_row(int(rows[0]["price"]))
+        changed, deleted = (row["id"] for row in rows[-2:])
+        self._change_source(
+            f"UPDATE {TABLE} SET qty = qty + 1 WHERE id = {changed}", f"DELETE FROM {TABLE} WHERE id = {deleted}"
+        )
+        self._task.repair()
+        self._model.run(reads_all=True)
+        self._wait_for_outcome(self._model.read_copy())

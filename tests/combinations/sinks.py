@@ -1,0 +1,82 @@
+"""Prepares and reads the sink of a case through its own client. `TARGETS` of the table suite lists the sinks."""
+
+from collections.abc import Callable, Mapping
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Any
+
+from collect_node.plugin import Field, Record, Schema
+from collect_node.plugin.types import INT64, TEXT
+from tests.combinations.cases import Case
+from tests.combinations.sources import SOURCES, TABLE
+from tests.plugins.tables.targets import TARGETS, MongoTarget, SqlTarget
+
+SITE = "berlin"
+_OWN_COLUMNS = frozenset({"_id", "_source_id", "_site", "_change", "_changed_at", "_deleted_at"})
+
+
+class SinkTable:
+    """`servers`: returns the value of a server's fixture. `folder`: one for this case, directly below the root."""
+
+    def __init__(self, case: Case, servers: Callable[[str], Any], folder: Path) -> None:
+        self._case = case
+        self._folder = folder
+        self._target = TARGETS[case.sink](lambda name: folder if name == "tmp_path" else servers(name))
+        self._definition: Mapping[str, str] = {}
+
+    def locate_table(self) -> dict[str, Any]:
+        """Return the `[sink]` of the task."""
+        options = dict(self._target.locate_table("{stream}" if self._case.scope == "all-tables" else TABLE))
+        if "path" in options:
+            options["path"] = f"{self._folder.name}/{options['path']}"
+        elif "url" in options:
+            options["url"] = options["url"].replace("sqlite:///", f"sqlite:///{self._folder.name}/")
+        if not self._definition:
+            options["types"] = {"price": "int64"}
+        sink = self._target.sink
+        entries = entry_points(group="collect_node.sinks", module=sink.__module__, attr=sink.__name__)
+        return {"plugin": min(entries.names), **options}
+
+    def create_table(self, sample: Record, key: str) -> None:
+        """Create the user's table. It has the columns of `sample`, and one that the task does not write."""
+        values = {"_site": SITE} if self._case.route == "site" else {}
+        keys = (*values, key) if key else ()
+        ids = {"_id": 0} if SOURCES[self._case.source].key_column == "_id" else {}
+        row: Record = {**values, **ids, **sample, "memo": ""}
+        del row["is_deleted"]
+        fields = [Field(name, INT64 if isinstance(row[name], int) else TEXT, name not in keys) for name in row]
+        self._target.create_table(TABLE, Schema(tuple(fields), keys), [])
+        self._definition = self._target.describe_table(TABLE)
+
+    def check_definition(self) -> None:
+        """A table that we did not create keeps its columns and their types. It may get more."""
+        if self._definition:
+            definition = self._target.describe_table(TABLE)
+            assert self._definition.items() <= definition.items(), f"{self._definition} has become {definition}"
+
+    def read_rows(self, name: str = TABLE) -> list[Record]:
+        """Return the rows as the model has them."""
+        rows = []
+        for row in self._target.read_table(name):
+            assert row.get("_site") == (SITE if self._case.route == "site" else None), row
+            is_deleted = row.get("_deleted_at") is not None or row.get("_change") == "delete"
+            values = {name: value for name, value in row.items() if name not in _OWN_COLUMNS and value is not None}
+            rows.append({**values, "is_deleted": is_deleted})
+        return _cancel_deleted_rows(rows) if not self._case.has_key and self._case.deleted_rows != "delete" else rows
+
+    def damage_row(self, price: int) -> None:
+        """Change the price of the row that has this one, if the system lets its own client do that."""
+        if isinstance(self._target, MongoTarget):
+            with self._target.open_collection(TABLE) as collection:
+                collection.update_many({"price": price}, {"$set": {"price": -1}})
+        elif isinstance(self._target, SqlTarget) and "user_upsert" not in self._target.refuses:
+            self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}")
+
+
+def _cancel_deleted_rows(rows: list[Record]) -> list[Record]:
+    """Without a key, a mirror that keeps deleted rows adds each delete as a row."""
+    present = [row for row in rows if not row["is_deleted"]]
+    for row in rows:
+        if row["is_deleted"] and (deleted := {**row, "is_deleted": False}) in present:
+            present.remove(deleted)
+    return present

@@ -1,0 +1,224 @@
+"""The sources of the test. Each holds one table, and is changed through the system's own client."""
+
+import contextlib
+import json
+import os
+import sqlite3
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pymongo import MongoClient
+
+from collect_node.plugin import Record
+from tests.plugins.databases import ScratchDatabase
+
+TABLE = "items"
+COLUMNS = {
+    "id": "integer NOT NULL",
+    "code": "varchar(40) NOT NULL",
+    "qty": "integer",
+    "price": "text",
+    "email": "text",
+    "note": "text",
+    "city": "text",
+    "version": "integer",
+}
+"""`code` is unique too, but the source does not declare that. `version` is the cursor."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """`server`: its URL. `folder`: one for this case, directly below the root. `logs_old_rows`: not only their keys."""
+
+    server: str
+    folder: Path
+    has_key: bool
+    logs_old_rows: bool
+    is_incremental: bool
+    reads_all_tables: bool
+
+
+class SourceTable(ABC):
+    def __init__(self, plugin: str, setup: Setup) -> None:
+        self._plugin = plugin
+        self._setup = setup
+
+    @abstractmethod
+    def locate_table(self) -> dict[str, Any]:
+        """Return the `[source]` of the task."""
+
+    @abstractmethod
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        """Run the statements in one transaction. A system without SQL stores their result, the `rows`."""
+
+    @abstractmethod
+    def rename_table(self, old: str, new: str) -> None: ...
+
+    def widen_column(self, name: str) -> None:  # noqa: B027 -- most systems have one type of integer
+        """Let an integer column hold 64 bits."""
+
+    def drop_old_versions(self, rows: Sequence[Record]) -> None:  # noqa: B027 -- only files have them
+        """Make a task that starts over find nothing but these rows."""
+
+
+class Files(SourceTable):
+    """A full task reads one file that is replaced. An incremental one gets a new file with the changed rows."""
+
+    def __init__(self, plugin: str, setup: Setup) -> None:
+        super().__init__(plugin, setup)
+        self._files = 0
+        self._version = 0
+        self._arrow_schema: pa.Schema | None = None
+        (setup.folder / "input" / TABLE).mkdir(parents=True)
+
+    def locate_table(self) -> dict[str, Any]:
+        return {"plugin": self._plugin, "path": f"{self._setup.folder.name}/input/{TABLE}/*.{self._plugin}"}
+
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        if self._setup.is_incremental:
+            if not (rows := [row for row in rows if row["version"] > self._version]):
+                return
+            self._files += 1
+            self._version = max(row["version"] for row in rows)
+        draft = self._setup.folder / "draft"
+        if self._plugin == "parquet":
+            table = pa.Table.from_pylist([*rows], None if rows else self._arrow_schema)
+            self._arrow_schema = table.schema
+            pq.write_table(table, draft)
+        else:
+            draft.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+        modified = draft.stat().st_mtime - 3600  # a run would wait for a new file to come to rest
+        os.utime(draft, (modified, modified))
+        [folder] = (self._setup.folder / "input").iterdir()
+        draft.rename(folder / f"{self._files:04d}.{self._plugin}")
+
+    def drop_old_versions(self, rows: Sequence[Record]) -> None:
+        for file in (self._setup.folder / "input" / TABLE).iterdir():
+            file.unlink()
+        self._version = 0
+        self.apply_change([], rows)
+
+    def rename_table(self, old: str, new: str) -> None:
+        (self._setup.folder / "input" / old).rename(self._setup.folder / "input" / new)
+
+
+def _format_create(setup: Setup) -> str:
+    columns = ", ".join(f"{name} {declaration}" for name, declaration in COLUMNS.items())
+    return f"CREATE TABLE {TABLE} ({columns}{', PRIMARY KEY (id)' * setup.has_key})"
+
+
+class ServerTable(SourceTable):
+    """PostgreSQL or MySQL."""
+
+    def __init__(self, plugin: str, setup: Setup) -> None:
+        super().__init__(plugin, setup)
+        self._db = ScratchDatabase(setup.server)
+        self._is_postgresql = setup.server.startswith("postgresql")
+        self._db.run(_format_create(setup))
+        if self._is_postgresql and setup.logs_old_rows:
+            self._db.run(f"ALTER TABLE {TABLE} REPLICA IDENTITY FULL")
+
+    def locate_table(self) -> dict[str, Any]:
+        schema = "public" if self._is_postgresql else self._db.name
+        selection = {"schema": schema} if self._setup.reads_all_tables else {"table": TABLE}
+        return {"plugin": self._plugin, "url": self._db.url, **selection}
+
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        self._db.run("BEGIN", *statements, "COMMIT")
+
+    def rename_table(self, old: str, new: str) -> None:
+        self._db.run(f"ALTER TABLE {old} RENAME TO {new}")
+
+    def widen_column(self, name: str) -> None:
+        action = f"ALTER {name} TYPE bigint" if self._is_postgresql else f"MODIFY {name} bigint"
+        self._db.run(f"ALTER TABLE {TABLE} {action}")
+
+
+class SqliteTable(SourceTable):
+    def __init__(self, plugin: str, setup: Setup) -> None:
+        super().__init__(plugin, setup)
+        self.apply_change([_format_create(setup)], [])
+
+    def locate_table(self) -> dict[str, Any]:
+        selection = {"schema": "main"} if self._setup.reads_all_tables else {"table": TABLE}
+        return {"plugin": self._plugin, "path": f"{self._setup.folder.name}/source.db", **selection}
+
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        with contextlib.closing(sqlite3.connect(self._setup.folder / "source.db", timeout=60)) as db, db:
+            for statement in statements:
+                db.execute(to_sqlite(statement))
+
+    def rename_table(self, old: str, new: str) -> None:
+        self.apply_change([f"ALTER TABLE {old} RENAME TO {new}"], [])
+
+
+def to_sqlite(statement: str) -> str:
+    return statement.replace("TRUNCATE TABLE", "DELETE FROM")
+
+
+class Collection(SourceTable):
+    """Each document has its `id` in `_id` too."""
+
+    def __init__(self, plugin: str, setup: Setup) -> None:
+        super().__init__(plugin, setup)
+        self._url = f"{setup.server}/{uuid.uuid4().hex}?directConnection=true"
+        self._name = TABLE
+        self._rows: dict[int, Record] = {}
+        with self._open_database() as db:
+            db.create_collection(TABLE, changeStreamPreAndPostImages={"enabled": setup.logs_old_rows})
+
+    @contextlib.contextmanager
+    def _open_database(self) -> Iterator[Any]:
+        with MongoClient[Record](self._url) as client:
+            yield client.get_default_database()
+
+    def locate_table(self) -> dict[str, Any]:
+        selection = {} if self._setup.reads_all_tables else {"collection": TABLE}
+        return {"plugin": self._plugin, "url": self._url, **selection}
+
+    def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
+        before = self._rows
+        self._rows = {row["id"]: row for row in rows}
+        with self._open_database() as db:
+            collection = db[self._name]
+            collection.delete_many({"_id": {"$nin": [*self._rows]}})
+            for key, row in self._rows.items():
+                if key not in before:
+                    collection.insert_one({"_id": key, **row})
+                elif row != before[key]:
+                    removed = dict.fromkeys(before[key].keys() - row.keys(), 1)
+                    collection.update_one({"_id": key}, {"$set": row, "$unset": removed})
+
+    def rename_table(self, old: str, new: str) -> None:
+        self._name = new
+        with self._open_database() as db:
+            db[old].rename(new)
+
+
+@dataclass(frozen=True)
+class Source:
+    """`server`: the name of its fixture. `key_column`: the primary key."""
+
+    kind: Literal["file", "table", "collection", "changes"]
+    plugin: str
+    create_table: Callable[[str, Setup], SourceTable]
+    server: str = ""
+    key_column: str = "id"
+
+
+SOURCES = {
+    "jsonl": Source("file", "jsonl", Files),
+    "parquet": Source("file", "parquet", Files),
+    "postgresql": Source("table", "sql", ServerTable, "postgresql"),
+    "sqlite": Source("table", "sql", SqliteTable),
+    "mongodb": Source("collection", "mongodb", Collection, "mongodb", "_id"),
+    "postgresql-changes": Source("changes", "postgresql-changes", ServerTable, "postgresql_logical"),
+    "mysql-changes": Source("changes", "mysql-changes", ServerTable, "mysql8"),
+    "mongodb-changes": Source("changes", "mongodb-changes", Collection, "mongodb", "_id"),
+}
