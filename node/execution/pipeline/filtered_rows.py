@@ -179,7 +179,8 @@ class FilteredRows:
         if section and self._is_unordered:
             versions = self._list_versions(batch)
             origins = [(keys.origins or ())[index] for index in indexes]
-            records = [{section.field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
+            field = self._plugins.trace_cursor_field() or section.field
+            records = [{field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
         schema = Schema(narrowed.schema.fields, tuple(self._key))
         return Batch(batch.stream, records, batch.start, batch.start, schema=schema, removes=True)
 

@@ -298,11 +298,12 @@ class ShardSinks:
 
     async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
         """Give a batch that `removes` to the sinks with these indexes, or warn that they cannot take it."""
-        for sink in (self._sinks[index] for index in indexes):
+        for index in indexes:
+            sink = self._sinks[index]
             if removal is None or not sink.active:
                 continue
             self.step = sink.step
-            if sink.plugin.removes_rows:
+            if self._plugins.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
                 await sink.remove_rows(removal if sink.plugin.typed else to_json_batch(removal, None))
             else:
                 sink.warn(
