@@ -13,6 +13,10 @@ BAD_PRICE = "oops"
 """The sink stores prices as integers, so a row with this one becomes a dead letter."""
 
 
+def _hash_text(text: str | None) -> str | None:
+    return None if text is None else hmac.digest(MASK_KEY.encode(), text.encode(), "sha256").hex()
+
+
 class Model:
     """The table `items` is the source. The table `copy` has the rows of the sink, as JSON.
 
@@ -26,7 +30,7 @@ class Model:
         self.cursor = 0
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self.db.row_factory = sqlite3.Row
-        self.db.create_function("hmac", 1, lambda text: hmac.digest(MASK_KEY.encode(), text.encode(), "sha256").hex())
+        self.db.create_function("hmac", 1, _hash_text)
         self.db.execute(f"CREATE TABLE {TABLE} ({', '.join(COLUMNS)})")
         self.db.execute("CREATE TABLE copy (key UNIQUE, row, is_deleted DEFAULT false)")
 
@@ -65,20 +69,27 @@ class Model:
                 json_object({", ".join(f"'{name}', {value}" for name, value in columns.items())}) AS row,
                 coalesce({self._transform.where}, false) AS is_selected,
                 price = '{BAD_PRICE}' AS is_bad
-            FROM {TABLE} WHERE version > {self.cursor if case.has_cursor and not reads_all else 0}
+            FROM {self._select_source()} WHERE version > {self.cursor if case.has_cursor and not reads_all else 0}
         """)
-        self._remove_rows()
+        self._remove_rows(reads_all=reads_all)
         self.db.execute("REPLACE INTO copy (key, row) SELECT key, row FROM input WHERE is_selected AND NOT is_bad")
         [self.cursor] = self.db.execute(f"SELECT max(coalesce(max(version), 0), {self.cursor}) FROM {TABLE}").fetchone()
 
-    def _remove_rows(self) -> None:
+    def _select_source(self) -> str:
+        """A changed document may lack a field that the task names. No schema says that the field is gone."""
+        has_documents = self._case.follows_log and SOURCES[self._case.source].key_column == "_id"
+        lacks_field = has_documents and "email" not in self.list_source_columns()
+        return f"(SELECT *, NULL AS email FROM {TABLE})" if lacks_field else TABLE
+
+    def _remove_rows(self, *, reads_all: bool) -> None:
         """A cursor shows only the rows that leave the filter. A full run with dead letters removes nothing by key."""
         case = self._case
         policy = case.deleted_rows
         is_gone = "key NOT IN (SELECT key FROM input WHERE is_selected)"
         if case.has_cursor:
             policy = "delete" if case.on_delete == "default" else case.on_delete
-            is_gone = "key IN (SELECT key FROM input WHERE NOT is_selected)"
+            if not reads_all or case.on_delete == "default":
+                is_gone = "key IN (SELECT key FROM input WHERE NOT is_selected)"
         elif not case.has_key:
             policy = "delete"
             is_gone = "true"
