@@ -15,6 +15,7 @@ CAP ?= 2000
 WORKERS ?= 5
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
+FUZZ_ROUNDS ?= 1
 FUZZ_UPDATES ?= 1000000
 
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
@@ -32,7 +33,7 @@ help:
 	@echo "make check     check style, types, import rules and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, MongoDB, MySQL 8, PostgreSQL 18 and SeaweedFS for make test-all (needs micromamba)"
+	@echo "make servers   install ClickHouse, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -59,7 +60,7 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-frames/ready
 
 .node-servers/ready: Makefile
 	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3
@@ -121,12 +122,13 @@ chaos: $(VENV)/ready
 
 fuzz: $(VENV)/ready
 	$(PYTEST) -m hypothesis --hypothesis-profile=explore $(PYTEST_ARGS)
+	COMBINATION_ROUNDS=$(FUZZ_ROUNDS) COMBINATION_SEED=$(SEED) $(PYTEST) tests/combinations -k model $(PYTEST_ARGS)
 	$(PIP) --no-build-isolation --editable '.[fuzz]'
 	$(BIN)/python -m tests.fuzz.campaign --updates $(FUZZ_UPDATES) --seed $(SEED)
 	for target in $$($(BIN)/python -m tests.fuzz.targets); do \
 		$(BIN)/python -m tests.fuzz.guided $$target --seconds $(FUZZ_SECONDS) || exit 1; done
 
-bench: $(VENV)/ready $(if $(filter peers movers,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter movers,$(ONLY)),.venv-clickhouse/ready) $(if $(filter copy-start,$(ONLY)),$(MOVERS)/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
+bench: $(VENV)/ready $(if $(filter peers movers,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter movers,$(ONLY)),.venv-clickhouse/ready .venv-frames/ready) $(if $(filter copy-start,$(ONLY)),$(MOVERS)/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
 	PYTHONHASHSEED=0 $(if $(filter anomalies,$(ONLY)),PYTHONPATH=$(VENV)/series) \
 		$(BIN)/python -m tests.bench $(if $(AGAINST),--against $(AGAINST)) $(if $(ONLY),--only $(ONLY)) $(ARGS)
 
@@ -162,9 +164,11 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster
 .venv-clickhouse/ready: TOOL = chdb-core~=26.11
-.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready:
+# Not in $(VENV): pyarrow imports pandas if it is there, which slows each process and hides a missing dependency.
+.venv-frames/ready: TOOL = pandas~=3.0 polars~=2.0 ipykernel~=7.0
+.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-frames/ready:
 	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check '$(TOOL)'
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $(TOOL)
 	@touch $@
 
 orchestrators: $(VENV)/ready .venv-airflow/ready .venv-dagster/ready

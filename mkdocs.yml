@@ -58,6 +58,8 @@ nav:
           - Keep a copy up to date: guides/keep-up-to-date.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
+          - Python and notebooks: guides/python-and-notebooks.md
+          - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md
@@ -111,6 +113,7 @@ nav:
           - Logins, JavaScript and downloads: plugins/web-sessions.md
           - Singer, Airbyte and programs: plugins/programs.md
           - The fields transform: plugins/fields.md
+          - The python transform: plugins/python.md
           - The schema transform: plugins/schema.md
           - Benchmark plugins: plugins/bench.md
   - Operating:

@@ -1,6 +1,7 @@
 """The built-in plugins: sources read records, transforms change them, and sinks store them.
 
     bridges/     sources and sinks that run other programs: Singer, Airbyte, JSON lines
+    caller/      the source and the sink for the data of a Python program, only in `collect copy`
     changes/     change data capture: what the sources for the logs of all databases share
     clickhouse/  a source and a sink for ClickHouse
     diff/        compares the rows of a source with their copy in a sink, and repairs them
@@ -17,7 +18,7 @@
     web/         sources for web sites and feeds
     mongodb/, rabbitmq/, redis/
                  sources and sinks for these three systems
-    transforms/  the transforms `fields` and `schema`
+    transforms/  the transforms `fields`, `python` and `schema`
     starter/     the template for `collect plugins new`
     upstream     stands for a sink of the main mesh in the task of a site
     bench        a source of synthetic records, and a sink that stores nothing

@@ -363,7 +363,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The programs that tasks may run. A program has all rights of the node's user."""
+    """The programs and functions that tasks may run. Each has all rights of the node's user."""
 
     packages: Annotated[
         tuple[str, ...],
@@ -378,6 +378,15 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
         about("Run the Python code (components.py) of Airbyte manifests. Every operator can then run any code here."),
         v.parse_flag,
     ] = False
+    functions: Annotated[
+        dict[str, str],
+        about(
+            "The Python functions that the transform `python` may run, spelled as in the tasks. A path begins in the "
+            "folder of this file.",
+            ["transforms.py:clean", "acme.orders:add_tax"],
+        ),
+        v.parse_functions,
+    ] = {}
     programs: Annotated[
         dict[str, tuple[str, ...]],
         about(
@@ -418,7 +427,7 @@ class UpstreamConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ()
     programs: Annotated[
         tuple[str, ...],
-        about("Programs and installed connectors that they may run. The main mesh chooses their configuration."),
+        about("Programs, connectors and Python functions that they may run. The main mesh chooses the configuration."),
         v.parse_texts,
     ] = ()
     networks: Annotated[

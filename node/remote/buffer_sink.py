@@ -119,9 +119,8 @@ class BufferSink(Sink[Any], Flushable):
             has_content = batch.records or batch.schema.fields or (step and step.action)
             self._pending = replace(self._pending, weight=self._pending.weight + weight * bool(has_content))
         has_action = self._pending.has_action or bool(step and step.action)
-        self._pending = replace(
-            self._pending, records=self._pending.records + len(batch.records), has_action=has_action
-        )
+        records = self._pending.records + (0 if batch.removes else len(batch.records))
+        self._pending = replace(self._pending, records=records, has_action=has_action or batch.removes)
         while len(self._frames) >= CHUNK_BYTES:
             chunk = bytes(self._frames[:CHUNK_BYTES])
             self._frames = self._frames[CHUNK_BYTES:]
@@ -166,7 +165,7 @@ class BufferSink(Sink[Any], Flushable):
         if not run.complete:
             reason = "a site publishes a range only as a whole, and some of its shards have failed"
             raise Permanent(f"{reason}; see why with `collect show` at the site, then retry the task", code="partial")
-        await self._call_node(calls.PublishBuffer(self._shard))
+        await self._call_node(calls.PublishBuffer(self._shard, run.replaces))
 
     async def _call_node(self, call: Call[R]) -> R:
         if self._ask is None:

@@ -50,8 +50,8 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
-_HIDING_OPTIONS = (b'"mask"', b'"drop"', b'"keep"')
-"""A task with one of them needs a record of the columns that its first run has found."""
+_SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
+"""A task that hides fields needs a record of its first columns, and one with expressions the start of its run."""
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
 
@@ -101,7 +101,8 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and b'"placement"' not in text
         and b'"secret"' not in text
         and b'"program"' not in text
-        and not (spec.transform and any(option in text for option in _HIDING_OPTIONS))
+        and b'"function"' not in text
+        and not (spec.transform and any(option in text for option in _SOLO_OPTIONS))
         and b'"connection"' not in text
         and b"{stream}" not in text
         and b"{load_time}" not in text
@@ -225,6 +226,11 @@ def deletes_rows(sink: PluginTable) -> bool:
     if sink["plugin"] == BUFFER_SINK:
         return bool(sink.get("deletes_rows"))
     return sink.get("on_delete") not in (None, "keep")
+
+
+def keeps_rows(sink: PluginTable) -> bool:
+    """Check whether the user wants an upsert to keep even the rows that have left the filter of the task."""
+    return bool(sink.get("keeps_rows")) if sink["plugin"] == BUFFER_SINK else sink.get("on_delete") == "keep"
 
 
 def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
+from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.connections import bind_table, extract_identity, extract_options, list_sample_connections
 from node.spec.effective import drop_operational_options
@@ -156,7 +156,7 @@ def choose_stream_settings(
     steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
     key, keyless = (rule.key, "") if rule.key else trace_source_key(stream, steps)
     tables = [(registry.get_sink_traits(table), table) for table in spec.sink]
-    keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
+    keys = [choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
     modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
     if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
         required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
@@ -194,19 +194,58 @@ def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
 def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
     """Return the primary key of the source under its names after the transforms, or else why there is none."""
     declared = {field.name: field.type for field in stream.schema.fields}
-    key = [_trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
+    key = [trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
     if "" in key:
         return [], f"a transform may drop or change the column {stream.schema.key[key.index('')]!r} of its primary key"
     return key, "" if key else "it has no primary key"
 
 
-def _trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:
+def trace_cursor_field(spec: TaskSpec, stream: str, registry: PluginRegistry) -> str:
+    """Return the name under which the sinks get the cursor of a stream; "" if a transform may keep it from them."""
+    rule = merge_stream_rules(spec, stream)
+    try:
+        steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
+        label = stream or get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
+    except CollectError:  # only other nodes have the plugin
+        return ""
+    return trace_key_field(label, choose_cursor_field(spec, rule), types.INT64, steps)  # a cast keeps the order
+
+
+def trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:
+    """Return the name of a field after the transforms; "" if they may drop it or change its values."""
     for plugin, options in steps:
         field = field and plugin.trace_key(options, stream, field, source_type)
     return field
 
 
-def _choose_sink_key(
+def list_run_fields(stream: str, steps: Sequence[_Step], *, knows_start: bool = False) -> list[str]:
+    """List the fields whose values differ from run to run, under their names after the transforms.
+
+    `knows_start`: leave out those that can be computed again from the start of the run.
+    """
+    fields = list[str]()
+    for plugin, options in steps:
+        names = plugin.describe_names(options)
+        derived = [name for name, inputs in names.computed.items() if not set(fields).isdisjoint(inputs)]
+        own = [name for name in names.run_fields if not (knows_start and name in names.computed)]
+        fields = [plugin.trace_key(options, stream, field, types.NULL) or field for field in fields]
+        if names.stream in ("", stream):
+            fields = [*dict.fromkeys([*fields, *derived, *own])]
+    return fields
+
+
+def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
+    """Return the index of the first transform whose filter depends on the run, also through an earlier one's field."""
+    for index, (plugin, options) in enumerate(steps):
+        names = plugin.describe_names(options)
+        inputs = {name for option, name in names.uses if option == "where"}
+        depends_on_run = names.filters_by_time or not inputs.isdisjoint(list_run_fields(stream, steps[:index]))
+        if depends_on_run and names.stream in ("", stream):
+            return index
+    return None
+
+
+def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:
     """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams]."""

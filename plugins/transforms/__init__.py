@@ -1,11 +1,17 @@
 """Transforms that come with the node.
 
-    fields      renames, drops, converts, masks and filters
+    fields      renames, drops, converts, masks, filters and computes
     schema      notices new fields of the source
-    operations  the steps of `fields`: conditions, type conversions and masks
+    operations  the steps of `fields`: type conversions and masks
+    expressions its conditions and computed columns, in SQL
     nesting     flattens objects, and notices names that lead into one
     json_forms  the JSON form of typed values, which these steps work on
     columns     the same steps on Arrow columns
 
-Everything is pure: the same records give the same result, on each node and after a crash.
+    python         calls a function of the user
+    function_code  finds, fingerprints and loads that function
+    exact_values   the rows for that function and for transform plugins, and the types of their results
+    arrow_batches  the same for a function that takes Arrow batches
+
+Apart from the user's code, everything is pure: the same records give the same result, on each node and after a crash.
 """

@@ -12,8 +12,11 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 from msgspec.structs import replace
 
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
+from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.cli.copy.files import detect_lake_format, detect_member_format
+from node.cli.copy.functions import add_functions
+from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
 from node.cli.local_connections import check_local_connection, find_connection
 from node.cli.passwords import complete_connection
@@ -24,12 +27,14 @@ from node.spec.connections import BASE_SCHEMES, Connection, join_address
 from node.spec.credentials import is_credential
 from node.spec.streams import PLACEHOLDER, is_stream_pattern, name_stream_folder
 from node.systems import find_table_option, load_systems
+from plugins.caller import CALLER
 from plugins.option_decoding import list_secrets
 from plugins.registry import Registry
 
 Table = dict[str, Any]
 FILE_PLUGINS = ("csv", "jsonl", "json", "parquet", "lines", "avro", "excel", "xml")
 _OTHER_FORMATS = (*addresses.DATABASE_FILES, *addresses.LAKE_FORMATS)
+_COMPUTED_COLUMN = re.compile(r'\s*(?:"(?P<quoted>[^"]+)"|(?P<plain>[\w.]+))\s*=(?!=)(?P<expression>.+)', re.DOTALL)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +46,8 @@ class CopyArguments:
     tables: tuple[str, ...] = ()
     schema: str = ""
     query: str = ""
+    where: tuple[str, ...] = ()
+    compute: tuple[str, ...] = ()
     sink_table: str = ""
     incremental: str = ""
     key: tuple[str, ...] = ()
@@ -49,6 +56,13 @@ class CopyArguments:
     settings: tuple[str, ...] = ()
     follow: bool = False
     keep_slot: bool = False
+    functions: tuple[str, ...] = ()
+    limit: int | None = None
+
+    @property
+    def channel(self) -> int | None:
+        """The socket of the calling Python program, if that is the source or the sink."""
+        return parse_caller_address(self.source) or parse_caller_address(self.sink)
 
     def __post_init__(self) -> None:
         """Turn `delta:PATH`, and the folder of an existing lake table, into a path with a format."""
@@ -88,6 +102,8 @@ class DraftTask:
     file: str = ""
     named: list[Connection] = field(default_factory=list)
     """The connections that the tables of `build_task` name."""
+    served: dict[str, str] = field(default_factory=dict)
+    """The functions that the calling process serves, each with the folder of its socket."""
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
@@ -122,6 +138,12 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
     task: Table = {"name": name, "source": source, "sink": sink}
     if arguments.follow or arguments.keep_slot:
         _check_follow(task, arguments, address=connections["sink"].url)
+    if (
+        source["plugin"] == CALLER
+        and find_table_option(sink["plugin"])
+        and not (arguments.sink_table or arguments.tables)
+    ):
+        raise UsageError('the data has no name; name its table, as with sink_table="orders"')
     table = _select_tables(task, arguments, stem)
     if arguments.tables and sink["plugin"] == "sql" and (arguments.query or not find_table_option(source["plugin"])):
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
@@ -137,17 +159,36 @@ def build_task(arguments: CopyArguments, connections: dict[str, ConnectionSpec],
         _follow_source(task, keep_slot=arguments.keep_slot)
     for setting in arguments.settings:
         apply_setting(task, setting)
+    _add_expressions(task, arguments)
     if sink["plugin"] == "redis" and not sink.keys() & {"hash", "list", "stream"}:
         label = arguments.sink_table or table
         sink |= (
             {"hash": ":".join([label, *(f"{{{key}}}" for key in sink["key"])])} if "key" in sink else {"list": label}
         )
+    if sink["plugin"] == CALLER and isinstance(limits := task.setdefault("limits", {}), dict):
+        limits |= {"shards": 1, "concurrency": 1}  # keeps the order of the rows
     if (plugin := registry.find_source(str(source["plugin"]))) and plugin.modes == {"incremental"}:
         task.setdefault("mode", "incremental")
-    draft = DraftTask(table=task, connections=connections, named=named)
+    draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
+    apply_limit(task, arguments.limit)
     for role in ("source", "sink"):
         _extract_secrets(draft, role, registry)
     return draft
+
+
+def _add_expressions(task: Table, arguments: CopyArguments) -> None:
+    """Put `--where` and `--compute` before the other transforms, so that they see the values of the source."""
+    step: Table = {"where": [*arguments.where]} if arguments.where else {}
+    for text in arguments.compute:
+        if (match := _COMPUTED_COLUMN.fullmatch(text)) is None:
+            raise UsageError(f'--compute {text}: write NAME = EXPRESSION, such as --compute "total = price * qty"')
+        name = match["quoted"] or match["plain"]
+        if name in step.setdefault("compute", {}):
+            raise UsageError(f"--compute gives {name!r} two expressions; remove one, or give it another name")
+        step["compute"][name] = match["expression"].strip()
+    if step:
+        others = task.get("transform", [])
+        task["transform"] = [{"plugin": "fields", **step}, *(others if isinstance(others, list) else [others])]
 
 
 def _check_follow(task: Table, arguments: CopyArguments, *, address: str) -> None:
@@ -184,6 +225,8 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
 
 
 def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> Table:
+    if parse_caller_address(connection.url):
+        return {"plugin": CALLER}
     build = addresses.build_source if role == "source" else addresses.build_sink
     try:
         table = build(connection.url, file_format)
@@ -227,6 +270,8 @@ def _name_source(address: str) -> str:
     """Name the data at an address: its file without suffixes, its folder, its database or its host."""
     if address == addresses.STANDARD_STREAM:
         return "stdin"
+    if parse_caller_address(address):
+        return "data"
     if addresses.find_system(address):
         url = urlsplit(address)
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme

@@ -20,6 +20,7 @@ import uvloop
 from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
+from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopyFailure, CopyResult
 from collect_node.schema.losses import Loss
@@ -33,6 +34,7 @@ from node.cli.copy.arguments import (
 )
 from node.cli.copy.job import CopyJob, CopyOptions, lock_job, prepare_jobs
 from node.cli.copy.messages import INTERRUPTED, CopyFailed, translate_message
+from node.cli.copy.samples import apply_limit
 from node.cli.copy.saving import list_mesh_steps, relate_paths
 from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError
 from node.cli.passwords import describe_password_sources, prompt_password
@@ -43,6 +45,8 @@ from node.files import CannotStart, OutdatedDirectory
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.toml import format_task_file
+from plugins.caller import CALLER
+from plugins.caller.registry import build_registry
 from plugins.registry import Registry
 from state.storage.log import LogDamaged, UnreadableStorage
 
@@ -138,7 +142,7 @@ def _confirm_replacement(losses: Sequence[Loss], *, yes: bool) -> None:
 
 def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Copy from one address to another. Ask for a password if a server refuses the login."""
-    registry = Registry.from_entry_points()
+    registry = build_registry() if arguments.channel else Registry.from_entry_points()
     piped = None
     connections = _resolve_addresses(arguments)
     if _is_pipe(arguments.source):
@@ -149,7 +153,8 @@ def _copy_addresses(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     for prompts in range(MAX_PROMPTS + 1):
         draft = build_task(arguments, connections, registry)
         try:
-            return _run_jobs(prepare_jobs(draft, registry, scratch, piped=piped), registry, options, result)
+            jobs = prepare_jobs(draft, registry, scratch, piped=piped, channel=arguments.channel)
+            return _run_jobs(jobs, registry, options, result)
         except CopyFailed as error:
             role = "sink" if str(error).startswith("sink") else "source"
             if error.reason != "credentials":
@@ -178,12 +183,13 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     registry = Registry.from_entry_points()
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
-    if arguments != CopyArguments(source=name, sink="", settings=arguments.settings):
+    if arguments != CopyArguments(source=name, sink="", settings=arguments.settings, limit=arguments.limit):
         raise UsageError(f"{name} says what to copy; to change one of its keys, use --set KEY=VALUE")
     jobs = []
     for label, table in read_specs(name):
         for setting in arguments.settings:
             apply_setting(table, setting)
+        apply_limit(table, arguments.limit)
         jobs += prepare_jobs(DraftTask(table=table, file=label), registry, scratch)
     failures = []
     for job in jobs:  # as in a mesh, a sink that fails does not hold up the others
@@ -203,7 +209,11 @@ def _run_jobs(jobs: list[CopyJob], registry: Registry, options: CopyOptions, res
             from node.cli.copy.copier import Copier  # it imports the node, while the worker starts
 
             copier = Copier
-            if registry.get_source(job.task.spec.source["plugin"]).captures_changes:
+            if job.channel:
+                from node.cli.copy.caller import ReceivingCopier, SendingCopier
+
+                copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
+            elif registry.get_source(job.task.spec.source["plugin"]).captures_changes:
                 from node.cli.copy.follower import Follower
 
                 copier = Follower
@@ -228,8 +238,14 @@ async def _run_until_signal(copy: Awaitable[None]) -> None:
 
 def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
+    if arguments.channel:
+        raise UsageError("save= needs a source that a node can reach; copy the data into a file or a table first")
     if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
         raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")
+    if arguments.limit is not None:
+        raise UsageError("--limit takes a sample, which a mesh does not do; leave out --limit or --save")
+    if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
+        raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
     registry = Registry.from_entry_points()
     draft = build_task(arguments, _resolve_addresses(arguments), registry)
     prepare_jobs(draft, registry, Path())

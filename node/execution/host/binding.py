@@ -12,7 +12,6 @@ Invariant: while a task hides a field, a table or a column reaches its sinks onl
 task names it, or the user has accepted it.
 """
 
-import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Transform
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, SEQUENCE, TABLE, UNCHANGED
+from collect_node.plugin.context import SITE
 from collect_node.plugin.data import TransformNames, list_batch_fields
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
@@ -27,6 +27,7 @@ from node.spec import streams
 from node.spec.fields import list_needed_fields
 from plugins.option_decoding import find_nearest_name
 from plugins.registry import PluginRegistry
+from plugins.site_buffer import BUFFER_SINK
 from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
 from state.facts import WHOLE_RECORD, BoundNames, Fields
 
@@ -34,7 +35,7 @@ SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
 MAX_LISTED_NAMES = 20
 _MARKERS = frozenset({*CHANGE_FIELDS, SEQUENCE, TABLE})
-_PLAIN_NAME = re.compile(r"[\w.]+")
+_EXPRESSION_OPTIONS = ("where", "compute")
 _OPEN_KINDS = ("json", "map", "null")
 """The types whose values may have fields that the schema does not show."""
 
@@ -76,15 +77,21 @@ class StreamNames:
         self.uses += [FieldUse(SINK, option, name, is_one_of_several) for option, name in needed]
         self.uses += [FieldUse(SINK, "key", name, own is None or not own.key) for name in rule.key or ()]
         self.named.update(use.name for use in self.uses if use.step == SINK)
-        is_declared = registry.get_source(spec.source["plugin"]).declares_fields
+        source = registry.get_source(spec.source["plugin"])
+        is_declared = source.declares_fields
+        if source.captures_changes or source.compares_runs:  # these fields are always kept
+            self.uses = [use for use in self.uses if use.option != "keep" or use.name not in _MARKERS]
         self.uses = [use for use in self.uses if use.step != SINK or _is_checked_for_sink(use, is_declared=is_declared)]
         optional = {name for step in self.steps if step.names.stream in ("", stream) for name in step.names.optional}
         self.optional_masks = [use for use in self.uses if use.name in optional and use.option in ("mask", "drop")]
         self.uses = [use for use in self.uses if use.name not in optional]
 
     def _add_step(self, index: int, names: TransformNames, *, is_shared: bool) -> None:
-        # A filter has no harmless meaning for a table without its field: it would keep all rows, or none.
-        self.uses += [FieldUse(index, option, name, is_shared and option != "where") for option, name in names.uses]
+        # An expression has no harmless meaning for a table without its field: a filter would keep all rows, or none.
+        self.uses += [
+            FieldUse(index, option, name, is_shared and option not in _EXPRESSION_OPTIONS)
+            for option, name in names.uses
+        ]
         self.named.update(names.outputs)
         self.evolves = self.evolves or names.accepts_new_fields
 
@@ -131,9 +138,11 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) ->
         message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
     else:
         message = f"{use.option} names {use.name!r}, but {place} such field; {hint}"
-    if use.option == "where" and not _PLAIN_NAME.fullmatch(use.name):
-        message += " where is not SQL: it compares one field with one value"
-    elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
+    if use.step != SINK and use.name in _MARKERS:
+        return Permanent(f"{message} The fields of a change are added after the transforms", code="field")
+    if use.option in _EXPRESSION_OPTIONS:
+        message += f" If you mean a text, put it in single quotes: '{use.name}'."
+    if use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
     return Permanent(message, code="field")
 
@@ -327,7 +336,10 @@ class NameBinder:
         return self.hides and not self.describe_stream(stream).evolves
 
     def _list_known_fields(self, stream: str) -> frozenset[str]:
-        return _MARKERS.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
+        """A record that the main mesh has refused comes back to its site with the field `_site`."""
+        is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
+        markers = _MARKERS | {SITE} if is_returned else _MARKERS
+        return markers.union(self._earlier.columns.get(stream, ()), self.found.columns.get(stream, ()))
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:
         """Check whether a batch belongs to the first reading of its stream. The run may never end."""
@@ -413,7 +425,7 @@ def _is_outer_name(outer: str, name: str) -> bool:
 
 
 def _is_loaded(batch: Batch) -> bool:
-    return isinstance(batch.records, Columns) or any(record.get(CHANGE) == "read" for record in batch.records[:1])
+    return batch.change is None or batch.change.is_page
 
 
 def _has_rows(batch: Batch) -> bool:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from collect_node.plugin import (
     Batch,
     CollectContext,
-    Columns,
     Comparable,
     Permanent,
     Range,
@@ -20,9 +19,8 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.changes import CHANGE
 from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.types import INTEGER_RANGES, NULL
+from collect_node.plugin.types import INTEGER_RANGES
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.jobs.diff_subject import Subject
@@ -31,9 +29,6 @@ from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import require_capability
 
-_RUN_VALUES = ("{load_time}", "{run}")
-"""The values of the transform `fields` that differ from run to run."""
-
 
 class StreamRows:
     """Both sides of one stream, after `open`.
@@ -41,6 +36,7 @@ class StreamRows:
     Attributes:
         key: The fields that identify a row after the transforms.
         ignored: The fields that differ from run to run.
+        filters_by_time: A filter depends on the start of the run.
         seeks: The source can read the rows with some values of `key`, without reading the others.
         rejected: The number of rows that the last reading could not convert or transform, and the first reason.
 
@@ -59,25 +55,21 @@ class StreamRows:
         self.plugins = plugins = subject.build_plugins(name)
         steps = [*plugins.spec.transform, *streams.merge_stream_rules(plugins.spec, name).transform]
         self._steps = [streams.bind_transform(plugins.registry, table) for table in steps]
-        self._transforms = create_transforms(plugins)
+        load_ms = subject.task.load_ms or plugins.job.load_ms  # now() means what it meant in the last run
+        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.job, load_ms=load_ms)))
         self.key: Sequence[str] = ()
-        self.ignored = [
-            self._trace_field(field, table_index + 1)
-            for table_index, table in enumerate(steps)
-            for field, value in table.get("set", {}).items()
-            if value in _RUN_VALUES
-        ]
+        stream = plugins.stream or name
+        is_one_run = plugins.job.mode == "full" and plugins.spec.sink[index].get("mode", "replace") == "replace"
+        self.ignored = streams.list_run_fields(
+            stream, self._steps, knows_start=is_one_run and bool(subject.task.load_ms)
+        )
+        self.filters_by_time = streams.find_time_filter(stream, self._steps) is not None
         self.seeks = False
         self.rejected = (0, "")
         self.step = ""
         self._source_step = f"source {plugins.source}"
         self._sink_step = f"sink {plugins.spec.sink[index]['plugin']}"
         self._is_ordered_by_integer = False
-
-    def _trace_field(self, field: str, first_step: int) -> str:
-        for plugin, options in self._steps[first_step:]:
-            field = plugin.trace_key(options, self._name, field, NULL) or field
-        return field
 
     async def open(self, stack: contextlib.AsyncExitStack) -> None:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
@@ -118,7 +110,9 @@ class StreamRows:
             own = plugins.spec.sink[self._index].get("key", ())
         traced, _ = streams.trace_source_key(described, self._steps)
         self.key = traced if {*own} in ({*traced}, set()) else own
-        self.seeks = bool(traced) and self.key == traced and isinstance(self._reader, ReadsByKey)
+        # A function keeps the key only if the task upserts by it, so its rows cannot be looked up in the source.
+        is_certain = all(plugin.typed for plugin, _ in self._steps)
+        self.seeks = bool(traced) and self.key == traced and is_certain and isinstance(self._reader, ReadsByKey)
         field = described.schema.index_fields().get(described.schema.key[0]) if self.seeks else None
         if field is not None and field.type.kind in INTEGER_RANGES:  # unless a transform casts it to text
             verbatim = {name for plugin, options in self._steps for name in plugin.list_verbatim_fields(options)}
@@ -176,8 +170,6 @@ class StreamRows:
     async def _transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
         if not self._transforms.needed:
             return batch
-        if self.plugins.captures_changes and not isinstance(batch.records, Columns):
-            batch = replace(batch, records=[{**record, CHANGE: "read"} for record in batch.records])
         return await self._transforms.transform_batch(batch, letters)
 
     async def _read_source_batches(self, selection: RowSelection, records: int = 0) -> AsyncGenerator[Batch, None]:

@@ -4,12 +4,12 @@ import functools
 
 import msgspec
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Transform
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from collect_node.plugin.data import list_batch_fields
 from node.execution.host.binding import SINK
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
-from node.execution.host.records import drop_stale_fields, to_json_batch
+from plugins.transforms.exact_values import ExactValues, convert_inferred_fields
 from state.facts import Fields, merge_fields
 
 
@@ -28,14 +28,18 @@ class ShardTransforms:
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
         self._transforms: list[Transform] = []
+        self._last_untyped_step = -1
         self.step = ""
         self.needed = bool(plugins.spec.transform) or plugins.binder.is_needed
 
-    async def open(self) -> None:
+    async def open(self, stream: str = "") -> None:
+        """`stream`: the table of a change stream that the transforms are for."""
         self._transforms = []
         for index, table in enumerate(self._plugins.spec.transform):
             self.step = f"transform {table['plugin']}"
-            self._transforms.append(await self._plugins.create_transform(index))
+            self._transforms.append(await self._plugins.create_transform(index, stream))
+            if not type(self._transforms[index]).typed:
+                self._last_untyped_step = index
         self.step = ""
 
     @property
@@ -59,6 +63,7 @@ class ShardTransforms:
         if binds:
             binder.check_streams(batch.stream)
         dropped: list[Dropped] = []
+        received = batch
         result = batch
         for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
             received = result
@@ -72,7 +77,22 @@ class ShardTransforms:
         self.step = ""
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
+        if batch.schema.fields and not (batch.records or result.schema.fields) and self._plugins.job.mode == "full":
+            result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
+
+    def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
+        """Without rows, only the key of a function's result is known. `received`: what the last transform got."""
+        if received.start is not None or received.end is not None:
+            return result
+        key = result.schema.key
+        fields = tuple(field for field in received.schema.fields if field.name in key)
+        if not fields:
+            self._plugins.warn(
+                f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
+                "if the sink has no such table yet, it gets one with the first rows"
+            )
+        return msgspec.structs.replace(result, schema=Schema(fields, key))
 
     def list_step_fields(self, batch: Batch) -> list[list[str]]:
         """List the fields that each transform gets from this batch, and at last those of the result."""
@@ -85,15 +105,35 @@ class ShardTransforms:
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
         self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
-        if not self._transforms[index].typed:
-            batch = to_json_batch(batch, None)
+        transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
-        remaining = batch
-        while True:
-            try:
-                result = self._transforms[index].apply(remaining)
-            except RecordError as error:
-                remaining = rejects.reject_record(error)
-            else:
-                check_batch_type(result)
-                return result if self._transforms[index].typed else drop_stale_fields(batch, result)
+        result = _apply_typed(transform, batch, rejects) if transform.typed else _apply_exact(transform, batch, rejects)
+        if batch.origins is None:
+            result = msgspec.structs.replace(result, origins=None)
+        if index == self._last_untyped_step and not self._plugins.has_typed_sinks:
+            return convert_inferred_fields(result)
+        return result
+
+
+def _apply_typed(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
+    while True:
+        try:
+            result = transform.apply(batch)
+        except RecordError as error:
+            batch = rejects.reject_record(error)
+        else:
+            check_batch_type(result)
+            return result
+
+
+def _apply_exact(transform: Transform, batch: Batch, rejects: RejectionTracker) -> Batch:
+    """Give exact values to a transform that knows nothing of types, and find the types of its result."""
+    values = ExactValues(batch)
+    while True:
+        try:
+            result = transform.apply(values.batch)
+        except RecordError as error:
+            rejects.reject_record(values.remove_refused_record(error))
+        else:
+            check_batch_type(result)
+            return values.restore_types(result, has_origins=transform.tracks_origins)

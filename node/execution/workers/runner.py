@@ -39,6 +39,8 @@ from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.registry import PluginRegistry
 
+INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
+"""The function with which a worker finds its plugins, unless the node names another."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
 
@@ -95,7 +97,7 @@ class Runner:
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
-        worker_registry: str = "plugins.registry:Registry.from_entry_points",
+        worker_registry: str = INSTALLED_PLUGINS,
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,
@@ -126,6 +128,7 @@ class Runner:
             sandboxes=self._sandboxes,
             ask=ask,
             programs=Programs(programs),
+            functions=programs.functions,
             cadence=cadence or Cadence(),
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
@@ -350,11 +353,9 @@ class Runner:
             return not any(step.sql for step in spec.steps)
         if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
             return False
-        if kind == "plan":
-            return True
-        for sink in spec.sink:
-            if not registry.get_sink(str(sink["plugin"])).inline:
-                return False
+        if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
+            return False
+        # A plan runs the transforms too, on its sample.
         return all(registry.get_transform(str(step["plugin"])).inline for step in spec.transform)
 
     def _request_stop(self, entry: _JobEntry, reason: StopReason) -> None:

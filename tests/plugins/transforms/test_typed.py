@@ -37,7 +37,16 @@ TEXTS = (
     *("2024-01-31T10:00:00+02:00", "2024-01-31T23:59:60Z", "9999-12-31T23:59:59-02", "2024-01-31T10:00:00+24:00"),
     *("10:00:00", "infinity", "6f1e8c2a-0000-4000-8000-000000000000", "Zürich 1234"),
 )
-CONDITIONS = ('a = ""', 'a != ""', "a > 0", "a = 1", "b >= 2000-01-01", "b = true", 'b < "m"', "a.a = 1", "absent = 1")
+CONDITIONS = ("a IS NULL", "a IS NOT NULL", "a > 0", "a = b", "b >= '2000-01-01'", "b < 'm'", "a.a = 1", "absent = 1")
+COMPUTED: tuple[dict[str, str], ...] = (
+    {},
+    {},
+    {},
+    {},
+    {"d": "c"},
+    {"d": "CAST(c AS TEXT)", "e": "c IS NULL"},
+    {"d": "c * 2"},
+)
 
 
 def apply_typed(options: dict[str, Any], schema: Schema, records: Any) -> Batch:
@@ -79,6 +88,7 @@ def generate_options(draw: st.DrawFn) -> dict[str, Any]:
         "mask": masks,
         "mask_key": "key" if "hash" in masks.values() else "",
         "where": draw(st.lists(st.sampled_from(CONDITIONS), max_size=1)),
+        "compute": draw(st.sampled_from(COMPUTED)),
         "rename": draw(st.sampled_from([{}, {"a": "x"}, {"a": "b", "b": "a"}, {"a": "c"}])),
         "set": draw(st.sampled_from([{}, {"n": 1, "list": [1], "none": None}])),
         **draw(st.sampled_from([{}, {"drop": ["c"]}, {"keep": ["b", "a"]}])),
@@ -108,7 +118,7 @@ def test_columns_and_rows_give_the_same_result(batch: tuple[Schema, list[Any]], 
         try:
             return describe_result(apply_typed(options, schema, given_records))
         except Permanent as error:
-            if not str(error).startswith("where cannot compare"):
+            if error.code != "options":
                 raise
             return str(error)
 
@@ -174,16 +184,17 @@ def test_a_cast_of_an_untyped_source_keeps_the_order_of_the_fields() -> None:
 @pytest.mark.parametrize(
     ("word", "value", "text"),
     [
-        ("decimal(10,2)", Decimal("12.50"), "12.50"),
+        ("decimal(10,2)", Decimal("12.50"), "12.5"),
         ("decimal(18,0)", Decimal(17), "17"),
         ("decimal(20,9)", Decimal("1E-9"), "0.000000001"),
-        ("list<decimal(10,2)>", [Decimal("1.50")], "[1.50]"),
+        ("list<decimal(10,2)>", [Decimal("1.50")], "[1.5]"),
         ("float32", 1.100000023841858, "1.1"),
         ("time", dt.time(10, 0, 0, 500000), "10:00:00.5"),
         ("time(ms)", dt.time(10, 0, 0, 500000), "10:00:00.5"),
         ("duration", dt.timedelta(hours=26), "26:00:00"),
         ("boolean", True, "true"),
-        ("timestamp", dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00Z"),
+        ("timestamp", dt.datetime(2024, 1, 31, 10, tzinfo=dt.UTC), "2024-01-31T10:00:00"),
+        ("text", "1.10", "1.10"),
         ("binary", b"\xff", "/w=="),
         ("json", JsonText('{"a": 1.50}'), '{"a":1.5}'),
         ("json", JsonText('"a"'), "a"),
@@ -201,10 +212,10 @@ def test_a_value_has_one_hash_from_every_source(word: str, native: Any, value: A
 
 
 @pytest.mark.parametrize("value", [12.5, "12.5", "12.50", Decimal("12.5")])
-def test_a_decimal_is_hashed_with_the_digits_of_its_scale(value: Any) -> None:
+def test_a_decimal_is_hashed_without_trailing_zeros(value: Any) -> None:
     schema = Schema((Field("a", parse_type("decimal(10,2)")),))
     result = apply_typed({"mask": {"a": "hash"}, "mask_key": "k"}, schema, [{"a": value}])
-    assert result.records == [{"a": hmac.new(b"k", b"12.50", hashlib.sha256).hexdigest()}]
+    assert result.records == [{"a": hmac.new(b"k", b"12.5", hashlib.sha256).hexdigest()}]
 
 
 def test_typed_and_plain_documents_have_one_hash() -> None:
@@ -226,6 +237,7 @@ def test_a_boolean_of_mysql_is_also_a_number() -> None:
     schema, records = Schema((Field("a", parse_type("boolean"), native=("mysql", "tinyint(1)")),)), [{"a": True}]
     for batch in (records, build_columns(schema, records)):
         for where in ("a = 1", "a = true", "a > 0"):
+            assert len(apply_typed({"where": where}, schema, batch).records) == 1
             assert list(apply_typed({"where": where, "types": {"a": "integer"}}, schema, batch).records) == [{"a": 1}]
         assert not apply_typed({"where": "a != 1"}, schema, batch).records
 
@@ -241,7 +253,7 @@ def test_json_columns_and_structs_are_flattened_and_masked() -> None:
             {"doc.email": "***", "home.city": None, "home.since": None},
         ]
         assert result.schema == build_schema(**{"home.city": "text", "home.since": "date"})
-        assert len(apply_typed({"where": "doc.email = a@b.c"}, schema, batch).records) == 2
+        assert len(apply_typed({"where": "doc.email = 'a@b.c'"}, schema, batch).records) == 2
 
 
 @pytest.mark.parametrize("option", [{"mask": {"user.email": "redact"}}, {"drop": ["user.email"]}])
@@ -268,7 +280,7 @@ def test_a_nested_value_is_never_passed_on_unmasked(
 
 def test_unreadable_json_is_a_dead_letter() -> None:
     schema, records = build_schema(a="json"), [{"a": JsonText("1e99999")}]
-    for options in ({"mask": {"a": "redact"}}, {"flatten": "."}, {"where": "a > 1"}, {"where": "a.b > 1"}):
+    for options in ({"mask": {"a": "redact"}}, {"flatten": "."}, {"where": "a.b > 1"}):
         result = apply_typed(options, schema, build_columns(schema, records))
         assert (list(result.records), [letter.raw for letter in result.rejected]) == ([], records)
 
