@@ -114,6 +114,12 @@ class Field(msgspec.Struct, frozen=True, cache_hash=True):
     inferred: bool = False
     null_texts: tuple[str, ...] = ()
 
+    @property
+    def is_padded(self) -> bool:
+        """Whether it is a CHAR column of a database that pads its values, so that trailing spaces mean nothing."""
+        system, declaration = self.native or ("", "")
+        return self.type.kind == "text" and system != "sqlite" and bool(_PADDED_TYPE.match(declaration))
+
 
 class Schema(msgspec.Struct, frozen=True, cache_hash=True):
     """The `fields` of a stream, in order, and its primary `key`. Records may have further fields."""
@@ -126,6 +132,7 @@ class Schema(msgspec.Struct, frozen=True, cache_hash=True):
         return {field.name: field for field in self.fields}
 
 
+_PADDED_TYPE = re.compile(r"(n?char|character|bpchar)\b(?! varying)", re.IGNORECASE)
 NULL = Type("null")
 BOOLEAN = Type("boolean")
 INT64 = Type("int64")

@@ -19,7 +19,6 @@ OTHER_FIELDS = ""
 """Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""
 _BSON = ("mongodb", "bson")
 """The `native` of fields whose values each have their own type."""
-_CHAR = re.compile(r"(char|character|bpchar)\b(?! varying)")
 
 
 class RowLayout:
@@ -76,7 +75,7 @@ class RowLayout:
             copy,
             self.substitutes,
             null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
-            is_padded=compared == types.TEXT and bool(stored and stored.native and _CHAR.match(stored.native[1])),
+            is_padded=compared == types.TEXT and bool(stored and stored.is_padded),
             is_spelled=copy.null_text is not None
             or "text" in (column.kind, compared == types.JSON and given.type.kind),
             is_dynamic=not copy.has_columns and copy.null_text is None,

@@ -43,6 +43,7 @@ _SPOIL_FRACTION = r"regexp_replace($1, '^(.*\.[0-9]*[1-9].*|.*[0-9.][eE]-.*)$', 
 _DECIMAL_TYPE = re.compile(r"DECIMAL\((\d+),(\d+)\)")
 _INTEGER_DIGITS = {"TINYINT": 3, "SMALLINT": 5, "INTEGER": 10, "BIGINT": 19, "HUGEINT": 39}
 _CAST_REMEDY = "use CAST(... AS ...) in the expression, or give the field another type with `types`"
+_JSON_LIST_REMEDY = "cast the JSON to a list first, as in CAST(tags AS TEXT[])"
 
 
 class BoundExpression(NamedTuple):
@@ -101,7 +102,8 @@ class ExpressionBinder:
             result_type = self._find_result_type(sql)
         except (duckdb.ProgrammingError, duckdb.DataError, duckdb.NotSupportedError) as error:
             problem = restore_names(describe_error(error), self._inputs).partition(". You might need")[0]
-            raise InvalidExpression(problem, _CAST_REMEDY) from None
+            is_json_list = re.search(r"'(list|array)_\w+\(JSON", problem)
+            raise InvalidExpression(problem, _JSON_LIST_REMEDY if is_json_list else _CAST_REMEDY) from None
         if not is_condition:
             return BoundExpression(expression.label, sql, f"TRY(struct_pack(value := {sql}))", result_type)
         if result_type not in (types.BOOLEAN, types.NULL):

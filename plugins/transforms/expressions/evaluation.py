@@ -263,7 +263,8 @@ class Evaluator:
         try:
             _select_items(cursor, [expression.sql], row)
         except _ROW_ERRORS as error:
-            return f": {restore_names(engine.describe_error(error), self.inputs)[:300]!r}"
+            message = restore_names(engine.describe_error(error), self.inputs)
+            return ": division by zero" if message.startswith("Division by zero") else f": {message[:300]!r}"
         return ""
 
 

@@ -5,7 +5,8 @@
     an inferred type    that type, as in a sink. A value that does not fit has the type that it would get alone
     no type             each the type of its class, so that the other rows of the batch do not matter
 
-A decimal without a limit, or with more digits than DuckDB has, gets the scale of each value.
+A decimal without a limit, or with more digits than DuckDB has, gets the scale of each value. A CHAR column loses
+its padding, which its database ignores too.
 """
 
 import contextlib
@@ -15,6 +16,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from collect_node.plugin import Field, JsonText, Record, Type, arrow, types
 from collect_node.plugin.values import (
@@ -95,7 +97,7 @@ class RowGroup(NamedTuple):
 def read_table_column(table: pa.Table, declared: Mapping[str, Field], name: str) -> InputColumn | None:
     """Return a column of a table. None: the name leads into an object, so the rows are needed."""
     if name in table.column_names:
-        return InputColumn(table[name], declared.get(name))
+        return _strip_padding(InputColumn(table[name], declared.get(name)))
     if any(outer in table.column_names for outer in _list_objects(name)):
         return None
     return InputColumn(pa.chunked_array([pa.nulls(len(table))]), declared.get(name))
@@ -104,8 +106,16 @@ def read_table_column(table: pa.Table, declared: Mapping[str, Field], name: str)
 def read_record_column(records: Sequence[Record], declared: Mapping[str, Field], name: str) -> InputColumn:
     """Return the values of a field. Dots in its name may lead into objects. A missing value is None."""
     if "." not in name:
-        return InputColumn([record.get(name) for record in records], declared.get(name))
+        return _strip_padding(InputColumn([record.get(name) for record in records], declared.get(name)))
     return InputColumn([_read_member(record, name) for record in records], _find_member_field(declared, name))
+
+
+def _strip_padding(column: InputColumn) -> InputColumn:
+    if column.field is None or not column.field.is_padded:
+        return column
+    if isinstance(column.values, list):
+        return column._replace(values=[value.rstrip(" ") if type(value) is str else value for value in column.values])
+    return column._replace(values=pc.utf8_rtrim(column.values.cast(pa.string()), " "))
 
 
 def _list_objects(name: str) -> list[str]:

@@ -210,6 +210,35 @@ def test_the_reason_of_a_dead_letter_shows_nothing_of_a_hidden_value(sql: str) -
     assert mask_reason(letter.reason, record, ["a"]) == "compute x cannot be computed for this row: '***'"
 
 
+def test_a_division_by_zero_is_named_although_the_task_hides_values() -> None:
+    record = {"email": "ada@example.org", "qty": 0}
+    [letter] = apply_options([record], compute={"x": "1 / qty"}).rejected
+    assert mask_reason(letter.reason, record, ["email"]).endswith(": division by zero")
+
+
+@pytest.mark.parametrize(
+    ("native", "kept"),
+    [
+        (("postgresql", "character(4)"), ["ab  "]),
+        (("postgresql", "character varying(4)"), []),
+        (("sqlite", "CHAR(4)"), []),
+    ],
+)
+def test_the_padding_of_a_char_column_does_not_count(native: tuple[str, str], kept: list[str]) -> None:
+    schema = Schema((Field("code", parse_type("text(4)"), native=native),))
+    records = [{"code": code} for code in ("ab  ", " ab ", "ab\t ", None)]
+    for given_records in (records, to_columns(records, schema)):
+        assert list_values(apply_options(given_records, schema, where="code = 'ab'"), "code") == kept
+
+
+def test_a_list_function_on_json_names_the_cast_that_works() -> None:
+    records = [{"tags": ["a", "b"]}, {"tags": ["c"]}]
+    schema = build_schema(tags="json")
+    with pytest.raises(Permanent, match=r"CAST\(tags AS TEXT\[\]\)"):
+        apply_options(records, schema, where="list_contains(tags, 'a')")
+    assert apply_options(records, schema, where="list_contains(CAST(tags AS TEXT[]), 'a')").records == records[:1]
+
+
 def test_expressions_see_values_after_casts_and_before_masks() -> None:
     schema = build_schema(("id",), id="text", email="text", day="text", cents="text")
     records = [
