@@ -131,8 +131,11 @@ def has_match(use: FieldUse, fields: Collection[str]) -> bool:
     return use.step == SINK and use.option == "types" and use.name.partition(".")[0] in fields
 
 
-def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) -> Permanent:
-    """Build the error for a name without a match. `place`: a phrase such as "the table 'orders' has no"."""
+def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], stream: str = "") -> Permanent:
+    """Build the error for a name without a match.
+
+    `place`: a phrase such as "the table 'orders' has no". `stream`: that table, if the task has several.
+    """
     hint = suggest_name(use.name, [name for name in fields if name not in _MARKERS])
     if use.step == SINK:
         message = f"{use.option} of the sink names {use.name!r}, but {place} such field after the transforms; {hint}"
@@ -142,7 +145,9 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str]) ->
         return Permanent(f"{message} The fields of a change are added after the transforms", code="field")
     if use.option in _EXPRESSION_OPTIONS:
         message += f" If you mean a text, put it in single quotes: '{use.name}'."
-    if use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
+    if use.option in _EXPRESSION_OPTIONS and stream:  # `optional` would let a filter drop all rows of the table
+        message += " If it is meant for other tables, choose them with --table, or put it under their [streams.NAME]"
+    elif use.option not in ("key", "required") and use.name.casefold() not in map(str.casefold, fields):
         message += f' If the field may be absent, add optional = ["{use.name}"] to a transform `fields`'
     return Permanent(message, code="field")
 
@@ -271,7 +276,8 @@ class NameBinder:
         was_bound = self.is_bound(stream, use.name)
         if was_bound or not use.is_shared or (differs_in_case and not is_covered):
             subject = f"the table {stream!r}" if stream else "the source"
-            raise explain_missing_field(use, f"{subject} {'no longer has any' if was_bound else 'has no'}", fields)
+            place = f"{subject} {'no longer has any' if was_bound else 'has no'}"
+            raise explain_missing_field(use, place, fields, stream if self._source.declares_fields else "")
 
     def _is_sample(self, stream: str, use: FieldUse, source: Batch, batch: Batch) -> bool:
         """Check whether records without a schema can show that a field is absent.

@@ -78,3 +78,13 @@ def test_a_wrong_name_stops_a_copy(options: list[str], code: int, expected: str)
     with contextlib.closing(sqlite3.connect("shop.db")) as db:
         db.executescript("CREATE TABLE t (id integer PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
     assert expected in read_error("shop.db", "copy.db", *options, code=code)[1]
+
+
+def test_a_filter_that_does_not_suit_every_table_names_the_option_that_chooses_them() -> None:
+    with contextlib.closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("CREATE TABLE people (email TEXT); CREATE TABLE tags (tag TEXT)")
+    arguments = ("shop.db", "c.db", "--where", "email LIKE 'a%'")
+    message = read_error(*arguments, "--table", "tags")[1]
+    assert "choose them with --table" in message
+    assert "optional" not in message
+    assert read_result(*arguments, "--table", "people").warnings == []
