@@ -156,6 +156,8 @@ class Source(Plugin[OptionsT]):
         reads_tables: It reads a database, which reports a failure as an error. So a result without rows is really
             empty, and may replace earlier rows. For other sources that needs `expect.records = 0`.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
+        repeats_keys: It may give several versions of a row, in any order. An upsert then keeps the one with the highest
+            cursor. `tracks_changes` implies it.
         compares_runs: Each run reads everything and compares it with the last, as a crawl does. So a full task has a
             state too, and every stream can be incremental. Set `tracks_changes` as well.
         deduplicates_overlap: The source honours `Since.lag`, so a task may set `lag` although a sink has no key.
@@ -195,6 +197,7 @@ class Source(Plugin[OptionsT]):
     describes_streams: ClassVar[bool] = False
     reads_tables: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
+    repeats_keys: ClassVar[bool] = False
     compares_runs: ClassVar[bool] = False
     deduplicates_overlap: ClassVar[bool] = False
     misses_late_commits: ClassVar[bool] = False
@@ -219,6 +222,7 @@ class Source(Plugin[OptionsT]):
             cls.sharded = True
         if "acknowledges" not in vars(cls):
             cls.acknowledges |= _defines_method(cls, "acknowledge")
+        cls.repeats_keys |= cls.tracks_changes
         cls.warms_up |= _defines_method(cls, "warm_up")
         cls.discovers |= _defines_method(cls, "discover")
         cls.offers_streams |= _defines_method(cls, "has_streams")

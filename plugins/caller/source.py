@@ -69,6 +69,7 @@ class CallerSource(Source[CallerSourceOptions]):
     defining_options = frozenset({"folder"})
     counted_positions = True
     columnar = True
+    repeats_keys = True
     declares_fields = True
 
     def _read_manifest(self) -> SentData:

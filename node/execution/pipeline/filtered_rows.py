@@ -48,7 +48,7 @@ class FilteredRows:
         self._key = plugins.drop_site_field(key)
         self._steps = [streams.bind_transform(plugins.registry, table) for table in plugins.spec.transform]
         self._transforms = TracedTransforms(plugins)
-        self._is_unordered = plugins.registry.get_source(plugins.source).tracks_changes
+        self._is_unordered = plugins.registry.get_source(plugins.source).repeats_keys
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[Identity] = set()
         """The keys that this shard has written, where they matter."""

@@ -102,7 +102,7 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
     table = plugins.spec.sink[index]
     if section is None or plugins.job.letters or table.get("mode") != "upsert" or not table.get("key"):
         return None
-    is_unordered = plugins.registry.get_source(plugins.source).tracks_changes
+    is_unordered = plugins.registry.get_source(plugins.source).repeats_keys
     return VersionFilter(plugins, index, plugins.trace_cursor_field() or section.field) if is_unordered else None
 
 

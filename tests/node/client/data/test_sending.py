@@ -127,3 +127,12 @@ def read_lines(folder: str) -> list[tuple[Any, ...]]:
 def test_other_objects_are_refused(data: Any, message: str) -> None:
     with pytest.raises(InvalidInput, match=message):
         copy(data, "rows.parquet")
+
+
+@pytest.mark.parametrize("as_table", [False, True])
+def test_the_version_with_the_highest_cursor_wins_in_any_order(as_table: bool) -> None:
+    versions = [(1, 9, "open"), (1, 3, "open"), (2, 6, "closed"), (2, 5, "open"), (3, 4, "open"), (3, 2, "closed")]
+    rows = [{"id": key, "version": version, "status": status} for key, version, status in versions]
+    data = pa.Table.from_pylist(rows) if as_table else rows
+    copy(data, "shop.db", sink_table="t", key="id", incremental="version", where="status = 'open'")
+    assert select_rows("SELECT id, version FROM t ORDER BY id") == [(1, 9), (3, 4)]
