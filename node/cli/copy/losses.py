@@ -23,6 +23,7 @@ class Risk(enum.StrEnum):
     REPLACES_FOREIGN = "the copy would replace data that is not an earlier copy of this source"
     UPDATES_FOREIGN = "the copy would update the rows with the same key in data that is no earlier copy of this source"
     REPLACES_WHOLE = "the sample of --limit would replace a complete copy of this source"
+    UPDATES_WHOLE = "the sample of --limit would be mixed into a complete copy of this source"
     EDITED = "the copy would replace rows that somebody else has added or changed since the last copy"
     CURSOR_LOST = (
         "the copy would start over and drop the rows that the source no longer has, because the cursor of the earlier "
@@ -84,7 +85,9 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
         if intent.replaces and sink.can_replace:
             return Risk.REPLACES_WHOLE if is_other else Risk.REPLACES_FOREIGN
         is_added = sink.can_replace and sink.table.get("mode") == "append"  # Redis overwrites a hash in any mode
-        return None if is_added else Risk.UPDATES_FOREIGN
+        if is_added:
+            return None
+        return Risk.UPDATES_WHOLE if is_other else Risk.UPDATES_FOREIGN
     if intent.lacks_cursor and identity.run:
         return Risk.CURSOR_LOST
     if not sink.can_replace:
@@ -99,7 +102,7 @@ def _find_risk(sink: InspectedSink, intent: CopyIntent) -> Risk | None:
 def _offer_alternative(risk: Risk, sinks: Sequence[InspectedSink], intent: CopyIntent) -> str | None:
     if intent.keeps_history:
         return "a history of changes in this folder is kept, and added to"
-    if risk is Risk.REPLACES_WHOLE:
+    if risk in (Risk.REPLACES_WHOLE, Risk.UPDATES_WHOLE):
         return "to keep it, write the sample to another table or file"
     if risk is Risk.UPDATES_FOREIGN or intent.follows:
         return None

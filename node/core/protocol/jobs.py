@@ -111,7 +111,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
     `names`: what earlier runs have bound and found, and what the user has accepted.
     `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
-    `is_first_run`: the task has had no other run, so its sinks have none of its rows.
+    `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
     """
 
     key: JobKey

@@ -142,6 +142,11 @@ def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
     return run.request.revision < run.effective.revision and is_starting_over(task, run.generation)
 
 
+def _is_first_run(task: LiveTask, run: LiveRun) -> bool:
+    has_earlier_rows = task.facts.summaries or run.generation or is_sink_accepted(task, run)
+    return len(task.facts.runs) <= 1 and not has_earlier_rows
+
+
 def _has_published_records(task: LiveTask) -> bool:
     bulk_outcome = task.group.find_outcome(task.id.group_index)  # the outcome of a small first run
     run_facts = (merge.pick_run_fact(run.facts) for run in task.facts.runs.values())
@@ -396,7 +401,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         fingerprints=mesh_id == PRIVATE_MESH_ID,
         had_records=publishes and not totals.written and _has_published_records(task),
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
-        is_first_run=len(task.facts.runs) <= 1 and not (task.facts.summaries or run.generation),
+        is_first_run=_is_first_run(task, run),
         origin=run.origin,
         known=run.known_fields,
         names=_find_bound_names(task, run),

@@ -99,6 +99,23 @@ def test_a_reload_still_holds_back_a_new_column() -> None:
     assert (len(rows), "private" in str(rows)) == (3, False)
 
 
+@pytest.mark.usefixtures("_shop")
+def test_a_reload_with_another_filter_removes_only_the_rows_that_fail_it() -> None:
+    arguments = ("shop.db", "copy.db", "--incremental", "id", "--where")
+    run_sql("shop.db", "INSERT INTO t (id, name) VALUES (3, 'a')")
+    read_result(*arguments, "name = 'a'")
+    run_sql("shop.db", "DELETE FROM t WHERE id = 3")
+    assert read_result(*arguments, "name = 'b'", "--reload").warnings == []
+    assert run_sql("copy.db", ROWS) == [(2, "b"), (3, "a")]
+
+
+@pytest.mark.usefixtures("_shop")
+def test_a_sample_by_key_recognises_the_complete_copy() -> None:
+    arguments = ("shop.db", "copy.db", "--key", "id")
+    read_result(*arguments)
+    assert "a complete copy of this source" in read_error(*arguments, "--limit", "1", code=2)[1]
+
+
 def test_a_copy_asks_before_it_overwrites_foreign_redis_hashes(redis: str) -> None:
     Path("t.csv").write_text("id,name\n1,a\n")
     arguments = ("t.csv", redis, "--set", 'sink.hash="foreign-user:{id}"')
