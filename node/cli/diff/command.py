@@ -47,6 +47,7 @@ def compare_task(
     settings: Annotated[RepeatedOption, Parameter(name="--set", help="With SINK: as for `collect copy`.")] = (),
     where: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     compute: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
+    transform: Annotated[RepeatedOption, Parameter(help="With SINK: as for `collect copy`.")] = (),
     last: Annotated[Flag, Parameter(help="Show the latest comparison instead of starting one.")] = False,
     yes: Yes = False,
     tenant: Tenant = None,
@@ -68,10 +69,8 @@ def compare_task(
         raise UsageError("--quick finds no rows to repair; leave out --quick or --repair")
     if last and (sink or stream or quick or repair or rate):
         raise UsageError("--last starts no comparison; give only the task")
-    if (settings or where or compute) and not sink:
-        option = next(
-            name for name, given in (("--set", settings), ("--where", where), ("--compute", compute)) if given
-        )
+    copy_options = {"--set": settings, "--where": where, "--compute": compute, "--transform": transform}
+    if not sink and (option := next((name for name, given in copy_options.items() if given), "")):
         raise UsageError(f"{option} needs a source and a sink; a task is compared as it was submitted")
     options = {"streams": stream, "quick": quick, "repair": repair, "rate": _parse_rate_flag(rate)}
     if sink:
@@ -79,7 +78,9 @@ def compare_task(
         from node.cli.diff.addresses import compare_addresses
         from node.spec.companions import Comparison
 
-        arguments = CopyArguments(source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute)
+        arguments = CopyArguments(
+            source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute, functions=transform
+        )
         comparison = Comparison(task="", quick=quick, repair=repair, confirmed=yes)
         return print_results([compare_addresses(arguments, comparison, _parse_rate_flag(rate))], output)
 

@@ -116,6 +116,16 @@ def test_a_sample_by_key_recognises_the_complete_copy() -> None:
     assert "a complete copy of this source" in read_error(*arguments, "--limit", "1", code=2)[1]
 
 
+@pytest.mark.usefixtures("_shop")
+def test_a_repair_applies_the_function_of_the_copy() -> None:
+    Path("names.py").write_text("def shout(row):\n    return row | {'name': row['name'].upper()}\n")
+    arguments = ("shop.db", "copy.db", "--transform", "names.py:shout")
+    read_result(*arguments)
+    run_sql("shop.db", "UPDATE t SET name = 'c' WHERE id = 2")
+    code, message = repair_copy(*arguments)
+    assert (code, run_sql("copy.db", ROWS)) == (0, [(1, "A"), (2, "C")]), message
+
+
 def test_a_copy_asks_before_it_overwrites_foreign_redis_hashes(redis: str) -> None:
     Path("t.csv").write_text("id,name\n1,a\n")
     arguments = ("t.csv", redis, "--set", 'sink.hash="foreign-user:{id}"')
