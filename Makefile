@@ -76,13 +76,15 @@ demo-sites: $(VENV)/ready
 
 # Each process that imports aiohttp would parse all public certificates twice. The tests bring their own.
 PYTEST := SSL_CERT_FILE=/dev/null $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal -q
+# A test that hangs fails after ten minutes, with the stacks of its threads.
+WATCHDOG := -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true
 
 test: $(VENV)/ready
-	$(PYTEST) -m 'not slow' $(PYTEST_ARGS)
+	$(PYTEST) $(WATCHDOG) -m 'not slow' $(PYTEST_ARGS)
 	@echo "Tests that need a server or root, and the long scenarios, were left out. To run them too: make test-all"
 
 test-all: $(VENV)/ready
-	$(PYTEST) -rfEs $(PYTEST_ARGS)
+	$(PYTEST) $(WATCHDOG) -rfEs $(PYTEST_ARGS)
 
 check: $(VENV)/ready
 	$(BIN)/ruff check .

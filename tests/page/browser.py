@@ -48,6 +48,8 @@ class BrowserTab:
 
     async def visit(self, address: str) -> None:
         """Open another view, and wait until it is drawn."""
+        shown = await self.page.evaluate("location.hash")
+        assert address != shown, "the view is open already, so the browser would report no change"
         await self.page.evaluate(
             "(hash) => new Promise((done) => { onhashchange = () => done(); location.hash = hash; })", address
         )
