@@ -77,8 +77,9 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
         async def has_read_clock() -> bool:
             return clock.call_count > 3
 
-        async def get_last_object() -> object:
-            return (await client.request("GET", "/v1/backup", list[BackupStatus]))[0].last
+        async def get_last_series() -> str:
+            last = (await client.request("GET", "/v1/backup", list[BackupStatus]))[0].last
+            return str(last).rpartition("/")[0]
 
         async def get_drill_after(seconds: float) -> DrillResult | None:
             clock.return_value += seconds
@@ -92,11 +93,11 @@ async def test_a_node_drills_after_ten_minutes_then_weekly_and_soon_after_a_fail
         assert not first.problems
         truncate_objects(folder)
         assert await get_drill_after(7 * 86_400 - 1) == first
-        damaged = await get_last_object()
+        damaged = await get_last_series()
         weekly = await get_drill_after(1)
 
         async def is_rewritten() -> bool:
-            return await get_last_object() != damaged
+            return await get_last_series() != damaged
 
         await wait_until(is_rewritten, "the backup has been written again")
         repeated = await get_drill_after(600)
