@@ -26,6 +26,7 @@ MODES: dict[str, dict[str, Any]] = {
     "replace": {"mode": "replace"},
 }
 UPSERT = MODES["upsert"]
+REPORTED: dict[str, Any] = {**UPSERT, "source": {"plugin": "comparing"}}
 
 
 class GivenSource(CountSource):
@@ -37,6 +38,12 @@ class GivenSource(CountSource):
         for index, (stream, records) in enumerate(self.batches):
             if index >= (context.resume or 0):
                 yield Batch(stream, records, index or None, index + 1, bytes=1)
+
+
+class ComparingSource(GivenSource):
+    """Reports what has changed since its last run in the field `_change`, as a crawl does."""
+
+    compares_runs = True
 
 
 class Warehouse(JobHarness):
@@ -52,6 +59,7 @@ class Warehouse(JobHarness):
     def make_host(self) -> PluginHost:
         plugins = registry()
         plugins.add("source", "given", GivenSource)
+        plugins.add("source", "comparing", ComparingSource)
         plugins.add("source", "sql", SqlSource)
         plugins.add("sink", "sql", SqlSink)
         return dataclasses.replace(super().make_host(), registry=plugins)
@@ -305,9 +313,9 @@ async def test_a_reported_delete_of_a_referenced_row_is_a_dead_letter(db: Wareho
         "CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)"
     )
     await db.load_batches(
-        make_rows(1, boss=4, _change="read") + make_rows(2, 4, _change="read"), on_delete="delete", **UPSERT
+        make_rows(1, boss=4, _change="read") + make_rows(2, 4, _change="read"), on_delete="delete", **REPORTED
     )
-    await db.load_batches(make_rows(2, 4, _change="delete"), on_delete="delete", **UPSERT)
+    await db.load_batches(make_rows(2, 4, _change="delete"), on_delete="delete", **REPORTED)
     assert (db.execute_script("SELECT id, boss FROM t"), db.refused) == ([(1, 4), (4, None)], [4])
 
 
@@ -360,13 +368,13 @@ async def test_a_removed_field_becomes_null_and_a_column_of_the_user_stays(db: W
 @pytest.mark.parametrize("on_delete", ["keep", "soft_delete"])
 async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, on_delete: str) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL)")
-    await db.load_batches(make_rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **UPSERT)
+    await db.load_batches(make_rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **REPORTED)
     changes = (
         make_rows(2, v=2, _change="update")
         + make_rows(1, 2, 3, 9, _change="delete")
         + make_rows(3, v=3, _change="insert")
     )
-    await db.load_batches(changes, on_delete=on_delete, **UPSERT)
+    await db.load_batches(changes, on_delete=on_delete, **REPORTED)
     assert (db.execute_script("SELECT id, v FROM t"), db.refused) == ([(1, 1), (2, 2), (3, 3)], [])
     deleted = "_change = 'delete'" if on_delete == "keep" else "_deleted_at IS NOT NULL"
     assert db.execute_script(f"SELECT id FROM t WHERE {deleted}") == [(1,), (2,)]
