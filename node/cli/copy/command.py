@@ -61,7 +61,8 @@ def copy_data(
     For example:
 
         collect copy sales.csv sales.parquet
-        collect copy orders.csv shop.db --where "status = 'paid'" --compute "total = price * qty"
+        collect copy orders.csv shop.db --where "status = 'paid'"
+        collect copy orders.csv shop.db --compute "total = price * qty"
         collect copy postgresql://me@localhost/shop lake/
         collect copy mysql://me@db/shop postgresql://me@dwh/reports --table orders --incremental updated_at
         collect copy https://api.example.org/items - | jq .
