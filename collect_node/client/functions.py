@@ -1,6 +1,6 @@
 """Lets `collect copy` call the functions of this process, such as lambdas, closures and those of a notebook.
 
-The functions are not pickled, so they may use open connections and other objects that exist only here. Each is served
+The functions are not sent, so they may use open connections and other objects that exist only here. Each is served
 by a thread at a Unix socket in a private folder. A request is None, for a description of the function, a list of rows,
 or an Arrow table. The functions are called one at a time.
 
@@ -13,19 +13,25 @@ import dis
 import functools
 import hashlib
 import inspect
-import pickle
 import re
 import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
-from multiprocessing.connection import Client, Connection
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from collect_node.client.errors import InvalidInput
-from collect_node.plugin.functions import LIBRARY_FOLDERS, SOCKET_SUFFIX, Fault, InvalidFunction, LocalFunction
+from collect_node.plugin.functions import (
+    LIBRARY_FOLDERS,
+    SOCKET_SUFFIX,
+    Fault,
+    InvalidFunction,
+    LocalFunction,
+    receive_message,
+    send_message,
+)
 
 Function = Callable[[Any], Any]
 MAX_FOLDER_LENGTH = 50
@@ -71,8 +77,8 @@ def _serve_function(function: Any, prefix: str, lock: threading.Lock) -> Iterato
         yield address
     finally:
         stopped.set()
-        with contextlib.suppress(OSError):
-            Client(address, "AF_UNIX").close()  # wakes the thread
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+            connection.connect(address)  # wakes the thread
         _earlier_digests[hash_function(function)] = digest
 
 
@@ -81,28 +87,24 @@ def _answer_requests(
 ) -> None:
     with listener:
         while not stopped.is_set():
-            with contextlib.suppress(OSError, EOFError), _accept_connection(listener) as connection, lock:
-                connection.send_bytes(_encode_answer(function, connection.recv_bytes()))
+            with contextlib.suppress(OSError, ValueError), listener.accept()[0] as connection, lock:
+                connection.settimeout(None)  # the caller may have set a default
+                _answer_request(connection, function, receive_message(connection))
 
 
-def _accept_connection(listener: socket.socket) -> "Connection[Any, Any]":
-    accepted, _ = listener.accept()
-    accepted.settimeout(None)  # the caller may have set a default
-    return Connection(accepted.detach())
-
-
-def _encode_answer(function: LocalFunction, request: bytes) -> bytes:
+def _answer_request(connection: socket.socket, function: LocalFunction, argument: Any) -> None:
     try:
-        argument = pickle.loads(request)  # noqa: S301 -- only this user can reach the socket
         if argument is None:
-            return pickle.dumps((function.name, function.takes, function.is_generator))
-        is_rows = function.takes == "row"
-        return pickle.dumps(function.call_with_rows(argument) if is_rows else function.call_with_table(argument))
+            send_message(connection, (function.name, function.takes, function.is_generator))
+        elif function.takes == "row":
+            send_message(connection, function.call_with_rows(argument))
+        else:
+            send_message(connection, function.call_with_table(argument))
     except BaseException as error:  # noqa: BLE001 -- without an answer, the copy would wait for ever
         fault = Fault(
             summary=f"calling {function.name} raised {type(error).__name__}", detail=str(error), is_fatal=True
         )
-        return pickle.dumps([fault] if function.takes == "row" else fault)
+        send_message(connection, [fault] if function.takes == "row" else fault)
 
 
 def hash_function(function: Any) -> str:

@@ -25,13 +25,10 @@ _PLAIN_CLASSES = frozenset({type(None), bool, int, float, str, bytes, Decimal, u
 
 
 class NanosecondText(str):
-    """A time that `datetime` would round. It is pickled as plain text, which is the Python form of such a value."""
+    """A time that `datetime` would round. It is sent as plain text, which is the Python form of such a value."""
 
     __slots__ = ("value_type",)
     value_type: Type
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return str, (str(self),)
 
 
 def to_mapping(row: object) -> Mapping[Any, Any] | None:

@@ -10,7 +10,6 @@ import collections
 import contextlib
 import importlib.util
 import inspect
-import pickle
 import sys
 import threading
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Mapping, Sized
@@ -24,6 +23,7 @@ from collect_node.client.profiles import ColumnProfile
 from collect_node.client.rows import normalize_field, normalize_row, to_mapping
 from collect_node.plugin.data import Record
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node.plugin.packing import ValueCodec
 from collect_node.plugin.types import Schema
 from collect_node.schema.channel import FrameKind
 from collect_node.schema.copy import CopyResult
@@ -39,6 +39,7 @@ MAX_ROWS_AHEAD = 10_000
 POLL_INTERVAL = 0.2
 """Seconds after which a caller that waits for an asynchronous generator checks the child again."""
 _ACCEPTED = "an iterable of dicts, a DataFrame of pandas or Polars, or an object with the Arrow stream interface"
+_VALUES = ValueCodec()
 _spent = collections.deque[object](maxlen=16)
 """The iterators from which failed copies have taken rows. Most iterators do not support weak references."""
 
@@ -100,8 +101,8 @@ class _DataSender:
         self._profiles: dict[str, ColumnProfile] = {}
         self._rows: list[Record] = []
         """The queued rows whose values the profiles have not seen yet."""
-        self._pickled = bytearray()
-        self._queued = 0
+        self._encoded: list[msgspec.Raw] = []
+        self._size = 0
         self._count = 0
         self._has_begun = False
 
@@ -191,11 +192,20 @@ class _DataSender:
         self._queue_row(plain)
 
     def _queue_row(self, row: Record) -> None:
-        self._pickled += pickle.dumps(row, protocol=5)
-        self._queued += 1
-        if self._queued >= CHUNK_ROWS or len(self._pickled) >= CHUNK_BYTES:
+        data = self._encode_row(row)
+        self._encoded.append(msgspec.Raw(data))
+        self._size += len(data)
+        if len(self._encoded) >= CHUNK_ROWS or self._size >= CHUNK_BYTES:
             self._send_rows()
         self._count_rows(1)
+
+    def _encode_row(self, row: Record) -> bytes:
+        with contextlib.suppress(OverflowError, UnicodeEncodeError, TypeError):
+            return msgspec.msgpack.encode(_VALUES.pack_record(row))
+        try:
+            return _VALUES.encode(row)
+        except TypeError as error:
+            raise self._build_row_error(str(error)) from None
 
     def _find_profile(self, name: str) -> ColumnProfile:
         if name not in self._profiles:
@@ -208,11 +218,11 @@ class _DataSender:
     def _send_rows(self) -> None:
         for name, values in transpose_records(self._rows).items():
             self._find_profile(name).add_values(values)
-        if self._queued:
-            self._child.send_frame(FrameKind.ROWS, self._pickled, self._queued)
+        if self._encoded:
+            self._child.send_frame(FrameKind.ROWS, msgspec.msgpack.encode(self._encoded), len(self._encoded))
         self._rows = []
-        self._pickled = bytearray()
-        self._queued = 0
+        self._encoded = []
+        self._size = 0
 
     def _count_rows(self, count: int) -> None:
         self._count += count

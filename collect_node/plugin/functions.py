@@ -1,7 +1,7 @@
 """Calls a user's function for the transform `python`, and checks what it returns.
 
 The function runs in a worker, or in the process that has called `collect_node.copy`. Both use `LocalFunction`. Its
-results hold only classes of the standard library and of Arrow, so they can be pickled for another process.
+results hold only classes of the standard library and of Arrow, so `send_message` can pass them to another process.
 """
 
 import copy
@@ -12,6 +12,7 @@ import enum
 import functools
 import inspect
 import re
+import socket
 import sysconfig
 import traceback
 import uuid
@@ -20,8 +21,11 @@ from decimal import Decimal
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Literal
 
+from msgspec.msgpack import Ext
+
 from collect_node.plugin.data import Record
 from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -39,6 +43,7 @@ _STORABLE_CLASSES = frozenset({
 _FATAL_ERRORS = (NameError, ImportError, MemoryError, SystemExit)
 """They say nothing about the row, so another row would raise them too."""
 _ANNOTATION = re.compile(r"(?:^|\.)(Table|RecordBatch|DataFrame|LazyFrame)\b")
+_FAULT, _TABLE = range(FIRST_FREE_CODE, FIRST_FREE_CODE + 2)
 _TABLE_HINT = "the function gets a dict; for an Arrow batch, annotate its parameter with pyarrow.Table"
 _DECIMAL_HINT = 'exact numbers are Decimal, so write a factor as Decimal("1.19")'
 
@@ -61,6 +66,38 @@ class Fault:
     summary: str
     detail: str = ""
     is_fatal: bool = False
+
+
+class _MessageCodec(ValueCodec):
+    """Also encodes faults and Arrow tables."""
+
+    def pack_other(self, value: Any) -> Any:
+        if isinstance(value, Fault):
+            return Ext(_FAULT, self.encode(vars(value)))
+        if hasattr(value, "__arrow_c_stream__"):
+            from collect_node.plugin.arrow import serialize_table
+
+            return Ext(_TABLE, serialize_table(value))
+        return super().pack_other(value)
+
+    def unpack_value(self, code: int, data: memoryview) -> Any:
+        if code == _TABLE:
+            import pyarrow as pa
+
+            return pa.ipc.open_stream(bytes(data)).read_all()
+        return Fault(**self.decode(data)) if code == _FAULT else super().unpack_value(code, data)
+
+
+def send_message(connection: socket.socket, message: Any) -> None:
+    """Send the only message in this direction: an argument or a result. Raises OSError, TypeError."""
+    connection.sendall(_MessageCodec().encode(message))
+    connection.shutdown(socket.SHUT_WR)
+
+
+def receive_message(connection: socket.socket) -> Any:
+    """Raises OSError, and ValueError if the message is incomplete."""
+    with connection.makefile("rb") as stream:
+        return _MessageCodec().decode(stream.read())
 
 
 def describe_exception(error: BaseException, subject: str, *, is_fatal: bool = False) -> Fault:
@@ -227,7 +264,7 @@ def _to_storable_value(value: Any, name: str) -> Any:
         items = [_to_storable_value(item, name) for item in value]
         return tuple(items) if type(value) is tuple else items
     if isinstance(value, dt.date | dt.timedelta):
-        return value if value == value else None  # noqa: PLR0124 -- NaT of pandas is null
+        return _to_storable_time(value, name)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     if base := next((base for base in (str, int, float, Decimal) if isinstance(value, base)), None):
@@ -235,3 +272,11 @@ def _to_storable_value(value: Any, name: str) -> Any:
     if type(value).__module__ == "numpy" and value.dtype.kind in "biufUSO":
         return _to_storable_value(value.tolist(), name)
     raise _UnstorableValue(f"returned a {type(value).__name__} in the field {name!r}; convert it to a text or a list")
+
+
+def _to_storable_time(value: dt.date | dt.timedelta, name: str) -> dt.date | dt.timedelta | None:
+    if value != value:  # noqa: PLR0124 -- NaT of pandas is null
+        return None
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
+        raise _UnstorableValue(f"returned nanoseconds in the field {name!r}; round them, or return a text")
+    return value

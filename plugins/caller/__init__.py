@@ -7,8 +7,8 @@
 Both use a private folder, and the process of `collect copy` moves the data between that folder and the caller's socket.
 So a worker that dies continues from its checkpoint as with any file, and the caller sees each row once.
 
-They have no entry points, and only `collect copy` registers them. Do not offer them on a node: the source unpickles
-its files, and neither plugin is confined to the roots.
+They have no entry points, and only `collect copy` registers them. Do not offer them on a node: neither plugin is
+confined to the roots.
 """
 
 CALLER = "caller"

@@ -5,7 +5,6 @@ The folder has one file for each frame of `collect_node.schema.channel`, named b
 
 import asyncio
 import itertools
-import pickle
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,6 +25,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.options import about
+from collect_node.plugin.packing import ValueCodec
 from collect_node.plugin.values import count_special_numbers, to_json_value
 from collect_node.schema.channel import FrameKind
 from plugins.selection import RecordFilter, build_record_filter, check_field_exists
@@ -132,8 +132,7 @@ class CallerSource(Source[CallerSourceOptions]):
         path = Path(self.options.folder, str(number))
         if part.kind is FrameKind.TABLE:
             return _read_table(path, schema)
-        with path.open("rb") as file:
-            return [pickle.load(file) for _ in range(part.rows)]  # noqa: S301 -- from the user who runs this process
+        return list(ValueCodec().decode(path.read_bytes()))
 
     def _convert_inferred_fields(self, batch: Batch) -> None:
         """The pipeline takes the values of an inferred field for JSON forms."""

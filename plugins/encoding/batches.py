@@ -1,22 +1,20 @@
 """Encodes a batch for another process, so that its sink gets the same values as one in this process would.
 
-Columns travel as an Arrow IPC stream, and lists of records as MessagePack with an extension for each class that it
-lacks. Both are compressed with Zstandard. Positions, rejected records and drops are left out.
+Columns travel as an Arrow IPC stream, and lists of records as `collect_node.plugin.packing` encodes them. Both are
+compressed with Zstandard. Positions, rejected records and drops are left out.
 """
 
 import contextlib
-import datetime as dt
 import struct
-import uuid
-from collections.abc import Callable, Iterator, Sequence
-from decimal import Decimal
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
 import pyarrow as pa
 from msgspec.msgpack import Ext
 
-from collect_node.plugin import Batch, Columns, JsonText, Permanent, Record, RecordError
+from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError
+from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
 from plugins.encoding.encoded import EncodedBatch
 from plugins.encoding.limits import MAX_BATCH_BYTES, MAX_VALUES, check_value_count, weigh_packed_records, weigh_table
 
@@ -33,8 +31,7 @@ _EXPANDING_TYPES = (
     "dense_union",
 )
 """Arrow types in which a few bytes can stand for many large values."""
-_PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
-_DECIMAL, _DATETIME, _DATE, _TIME, _DURATION, _UUID, _JSON, _INTEGER, _TEXT, _BSON = range(10)
+_BSON = FIRST_FREE_CODE
 
 
 def encode_batch(batch: Batch) -> EncodedBatch:
@@ -183,108 +180,49 @@ def _is_compressed(metadata: pa.Buffer) -> bool:
 # ---- records
 
 
+class _BsonCodec(ValueCodec):
+    """Also keeps the types of MongoDB."""
+
+    def pack_other(self, value: Any) -> Any:
+        if hasattr(value, "original") or type(value).__module__.startswith("bson."):
+            from plugins.mongodb.types import encode_original
+
+            return Ext(_BSON, encode_original(value))
+        return super().pack_other(value)
+
+    def unpack_value(self, code: int, data: memoryview) -> Any:
+        if code == _BSON:
+            from plugins.mongodb.types import decode_original
+
+            return decode_original(bytes(data))
+        return super().unpack_value(code, data)
+
+
+_VALUES = _BsonCodec()
+
+
 def _write_records(records: Sequence[Record]) -> bytes:
     try:
-        return msgspec.msgpack.encode(
-            [
-                {name: value if type(value) in _PLAIN else _pack_value(value) for name, value in row.items()}
-                for row in records
-            ]
-        )
+        return msgspec.msgpack.encode(list(map(_VALUES.pack_record, records)))
     except (OverflowError, UnicodeEncodeError, TypeError, RecursionError):
         return msgspec.msgpack.encode(list(map(_pack_record, records)))
 
 
 def _pack_record(record: Record) -> Any:
     try:
-        return _pack_value(record)
+        return _VALUES.pack_value(record)
     except (TypeError, RecursionError) as error:
         raise RecordError(record, f"it cannot be sent: {error}", code="type") from None
 
 
-def _pack_value(value: Any) -> Any:
-    if (pack := _PACKERS.get(type(value))) is not None:
-        return pack(value)
-    if hasattr(value, "original") or type(value).__module__.startswith("bson."):
-        from plugins.mongodb.types import encode_original
-
-        return Ext(_BSON, encode_original(value))
-    for base, pack in _PACKERS.items():
-        if isinstance(value, base):
-            return pack(value)
-    raise TypeError(f"a value of the class {type(value).__name__} cannot be stored")
-
-
-def _pack_text(value: str) -> Any:
-    if value.isascii():
-        return str(value)
-    try:
-        return value.encode().decode()
-    except UnicodeEncodeError:
-        return Ext(_TEXT, value.encode(errors="surrogatepass"))
-
-
-_PACKERS: dict[type, Callable[[Any], Any]] = {  # a subclass comes before its base
-    type(None): lambda _: None,
-    bool: bool,
-    float: float,
-    int: lambda value: int(value) if -(1 << 63) <= value < 1 << 64 else Ext(_INTEGER, b"%x" % value),
-    JsonText: lambda value: Ext(_JSON, value.encode(errors="surrogatepass")),
-    str: _pack_text,
-    **dict.fromkeys((bytes, bytearray, memoryview), bytes),
-    Decimal: lambda value: Ext(_DECIMAL, str(value).encode()),
-    dt.datetime: lambda value: Ext(_DATETIME, value.isoformat().encode()),
-    dt.date: lambda value: Ext(_DATE, value.isoformat().encode()),
-    dt.time: lambda value: Ext(_TIME, value.isoformat().encode()),
-    dt.timedelta: lambda value: Ext(_DURATION, b"%d" % (value // dt.timedelta.resolution)),
-    uuid.UUID: lambda value: Ext(_UUID, value.bytes),
-    dict: lambda value: {_pack_key(name): _pack_value(item) for name, item in value.items()},
-    **dict.fromkeys((list, tuple), lambda value: list(map(_pack_value, value))),
-}
-
-
-def _pack_key(name: Any) -> Any:
-    """Refuse a name with a lone surrogate, because an `Ext` cannot be a key."""
-    packed = _pack_value(name) if type(name) in _PLAIN else str(name)
-    if isinstance(packed, Ext):
-        raise TypeError("the name of a field is not Unicode")
-    return packed
-
-
-def _decode_bson(data: bytes) -> Any:
-    from plugins.mongodb.types import decode_original
-
-    return decode_original(data)
-
-
-_UNPACKERS: dict[int, Callable[[bytes], Any]] = {
-    _DECIMAL: lambda data: Decimal(data.decode()),
-    _DATETIME: lambda data: dt.datetime.fromisoformat(data.decode()),
-    _DATE: lambda data: dt.date.fromisoformat(data.decode()),
-    _TIME: lambda data: dt.time.fromisoformat(data.decode()),
-    _DURATION: lambda data: dt.timedelta(microseconds=int(data)),
-    _UUID: lambda data: uuid.UUID(bytes=data),
-    _JSON: lambda data: JsonText(data.decode(errors="surrogatepass")),
-    _INTEGER: lambda data: int(data, 16),
-    _TEXT: lambda data: data.decode(errors="surrogatepass"),
-    _BSON: _decode_bson,
-}
-
-
-def _unpack_value(code: int, data: memoryview) -> Any:
-    if code not in _UNPACKERS:
-        raise ValueError(f"it has a value of the unknown kind {code}")
-    return _UNPACKERS[code](bytes(data))
-
-
 def _read_records(raw: pa.Buffer) -> list[Record]:
-    return msgspec.msgpack.decode(raw, type=list[dict[str, Any]], ext_hook=_unpack_value)
+    return list(_VALUES.decode(raw, list[dict[str, Any]]))
 
 
 def encode_builtins(value: Any) -> bytes:
     """Encode anything that a record may hold, without loss. Raises TypeError."""
-    return msgspec.msgpack.encode(_pack_value(value))
+    return _VALUES.encode(value)
 
 
 def decode_builtins(data: bytes) -> Any:
-    return msgspec.msgpack.decode(data, ext_hook=_unpack_value)
+    return _VALUES.decode(data)

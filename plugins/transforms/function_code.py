@@ -9,6 +9,7 @@ import contextlib
 import functools
 import hashlib
 import importlib
+import importlib.abc
 import importlib.util
 import re
 import sys
@@ -32,6 +33,20 @@ _imported_names: set[str] = set()
 """The names in `sys.modules` that belong to the projects of these modules."""
 _own_folders: list[str] = []
 """The folders that were added to `sys.path`."""
+
+
+class _DigestedFileLoader(importlib.abc.SourceLoader):
+    """Imports a file with the content from which its digest was computed, even if it has been edited since."""
+
+    def __init__(self, file: Path, content: bytes) -> None:
+        self._file = file
+        self._content = content
+
+    def get_filename(self, _fullname: str) -> str:
+        return str(self._file)
+
+    def get_data(self, _path: str) -> bytes:
+        return self._content
 
 
 class FunctionCode:
@@ -100,8 +115,7 @@ class FunctionCode:
             module = ModuleType(f"_collect_function_{self.digest}")
             module.__file__ = str(self._file)
             sys.modules[module.__name__] = module  # dataclasses look their module up
-            code = compile(self._sources[""][1], self._file, "exec", dont_inherit=True)
-            exec(code, vars(module))  # noqa: S102 -- the operator has allowed this file
+            _DigestedFileLoader(*self._sources[""]).exec_module(module)
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
             fault = describe_exception(error, f"importing {self._module}")
             raise InvalidFunction(f"{fault.summary}: {fault.detail}") from None

@@ -8,8 +8,8 @@ Key. The transform promises that the primary key survives, and checks that on ev
 or repeats it, a task that upserts by this key stops. Any other task goes on without a primary key.
 """
 
+import socket
 from collections.abc import Sequence
-from multiprocessing.connection import Client
 from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
@@ -27,7 +27,15 @@ from collect_node.plugin import (
     Type,
 )
 from collect_node.plugin.data import TransformNames
-from collect_node.plugin.functions import SOCKET_SUFFIX, Fault, InputKind, InvalidFunction, LocalFunction
+from collect_node.plugin.functions import (
+    SOCKET_SUFFIX,
+    Fault,
+    InputKind,
+    InvalidFunction,
+    LocalFunction,
+    receive_message,
+    send_message,
+)
 from collect_node.plugin.options import InvalidOption, about
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, FunctionCode
 
@@ -78,10 +86,14 @@ class CallerFunction:
 
     def _send_request(self, argument: Any) -> Any:
         try:
-            with Client(self._address, "AF_UNIX") as connection:
-                connection.send(argument)
-                return connection.recv()
-        except (OSError, EOFError):
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(None)
+                connection.connect(self._address)
+                send_message(connection, argument)
+                return receive_message(connection)
+        except TypeError as error:
+            raise Permanent(f"a row cannot be passed to {self.name}: {error}", code="function") from None
+        except (OSError, ValueError):
             raise Retryable("the Python process with the function does not answer", code="connection") from None
 
 

@@ -1,6 +1,7 @@
 """No module uses a function that could turn input into code."""
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
@@ -61,3 +62,10 @@ def test_the_check_detects_unsafe_imports_and_calls(source: str) -> None:
 
 def test_the_check_accepts_harmless_calls() -> None:
     assert not find_unsafe_code("import re, yaml\nre.compile('x')\nyaml.safe_load(y)\nmodel.evaluate(z)")
+
+
+def test_only_the_python_transform_imports_a_file_by_its_path() -> None:
+    """It runs what `[exec] functions` allows, as tests/plugins/transforms/test_python.py checks."""
+    paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
+    loaders = [path.name for path in paths if re.search(r"exec_module|load_module\(|runpy", path.read_text())]
+    assert loaders == ["function_code.py"]
