@@ -63,7 +63,12 @@ class ValueCodec:
     """
 
     def __init__(self) -> None:
-        self._packers = {**_PACKERS, dict: self._pack_object, list: self._pack_list, tuple: self._pack_list}
+        self._packers: dict[type, Callable[[Any], Any]] = {
+            **_PACKERS,
+            dict: self._pack_object,
+            list: self._pack_list,
+            tuple: self._pack_list,
+        }
 
     def encode(self, value: Any) -> bytes:
         """Raises TypeError."""
