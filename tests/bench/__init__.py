@@ -6,6 +6,7 @@ ratios     processor time, against a plain loop or another revision
 rates      tasks and records a second of real nodes, a restart, an idle node
 turns      times the event loops of the nodes during the restart
 movers     `make bench ONLY=movers`: twelve copy jobs against DuckDB, dlt and Sling
+whole      `make bench ONLY=whole`: the time of a whole `collect copy` against the native tool
 peers      `make bench ONLY=peers`: the same tasks through other task queues; writes table and plot of the page
 queues     the programs for these queues
 

@@ -40,6 +40,7 @@ BENCHMARKS = {
     "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
     "tenants": "what a token costs, and how tenants share three nodes",
     "warming": "how long a small run of a real tap takes, with and without preparation",
+    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and docs/performance.md",
 }
 """The modules of this folder that are programs of their own."""
 LOADS: dict[str, dict[str, Any]] = {

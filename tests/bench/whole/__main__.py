@@ -1,0 +1,64 @@
+"""`make bench ONLY=whole`: what a user waits for. Times `collect copy`, start included, against the native tool.
+
+The two take turns, and the fastest round of each counts. Every value of every copy is compared with its source.
+Without `--jobs` it runs all jobs, and writes their figures into README.md and docs/performance.md.
+It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL, MariaDB and pgloader.
+"""
+
+import argparse
+import sys
+from pathlib import Path
+
+from tests.bench import rates
+from tests.bench.whole import report
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS, Commands, MissingToolError
+from tests.bench.whole.lab import Lab, Measurement
+from tests.servers import ROOT
+
+
+def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
+    ours: list[Measurement] = []
+    native: list[Measurement] = []
+    for _ in range(rounds):
+        for command, measurements in ((commands.ours, ours), (commands.native, native)):
+            measurements.append(lab.measure(command))
+            if not commands.is_equal():
+                raise SystemExit(f"the copy differs from its source: {command[:300]}")
+    return report.Result(min(ours), min(native))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.whole", description=__doc__)
+    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}; or main, for the first nine")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument(
+        "--environment",
+        type=lambda path: Path(path).absolute(),
+        default=ROOT / ".venv-whole",
+        help="a virtual environment with requirements.txt, for the job duckdb",
+    )
+    flags = parser.parse_args()
+    names = flags.jobs.replace("main", ",".join(MAIN_JOBS)).split(",") if flags.jobs else [*JOBS]
+    if unknown := set(names) - set(JOBS):
+        parser.error(f"unknown jobs: {', '.join(unknown)}")
+    was_quiet = bool(flags.jobs) or rates.is_quiet()
+    results = {}
+    with Lab(flags.environment) as lab:
+        for name in names:
+            try:
+                results[name] = measure_job(lab, JOBS[name].prepare(lab), flags.rounds)
+            except MissingToolError as error:
+                print(f"{name:11}NOT RUN: {error}", flush=True)
+            else:
+                print(report.format_line(name, results[name]), flush=True)
+    is_complete = results.keys() == set(names)
+    if is_complete and not flags.jobs:
+        remark = "" if was_quiet and rates.is_quiet() else "; other programs were busy"
+        report.write_pages(results, rates.describe_machine() + remark)
+    limits = list(report.list_limits(results))
+    print("", *limits, sep="\n")
+    return 0 if is_complete and all(limit.is_met for limit in limits) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,186 @@
+"""The jobs: each creates its data, and returns our command, the native one, and a way to compare a copy."""
+
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import duckdb
+from yarl import URL
+
+from tests.bench.whole.lab import Lab
+
+COPY = shlex.join([str(Path(sys.executable).with_name("collect")), "copy"])
+
+
+class Commands(NamedTuple):
+    ours: str
+    native: str
+    is_equal: Callable[[], bool]
+    """Compares every value that the last command has written with the source."""
+
+
+class Job(NamedTuple):
+    title: str
+    native_tool: str
+    prepare: Callable[[Lab], Commands]
+
+
+class MissingToolError(Exception):
+    """The native tool of a job is not installed."""
+
+
+# ---- Files into Parquet
+
+
+def _copy_files(lab: Lab, pattern: str, options: str = "") -> Commands:
+    """`options`: what DuckDB must be told to read a CSV file as we do."""
+    source = f"read_csv('{pattern}', {options})" if options else f"'{pattern}'"
+    statement = f"COPY (FROM {source}) TO 'out/copy.parquet' (COMPRESSION zstd)"
+
+    def is_equal() -> bool:
+        """The order of the rows counts too, which DuckDB keeps in an aggregate only with one thread."""
+        with duckdb.connect(config={"file_search_path": str(lab.folder), "threads": 1}) as db:
+            db.sql("SET enable_progress_bar = false")
+            digest = "SELECT count(*), md5(string_agg(to_json(rows)::TEXT, '')) FROM (FROM {}) rows"
+            return db.sql(digest.format(source)).fetchall() == db.sql(digest.format("'out/copy.parquet'")).fetchall()
+
+    native = shlex.join([sys.executable, "-c", f"import duckdb; duckdb.sql({statement!r})"])
+    return Commands(f"{COPY} '{pattern}' out/copy.parquet", native, is_equal)
+
+
+def prepare_tiny_file(lab: Lab) -> Commands:
+    (lab.folder / "tiny.csv").write_text("carrier,name\n" + "".join(f"C{n},Airline {n} Inc.\n" for n in range(16)))
+    return _copy_files(lab, "tiny.csv")
+
+
+def prepare_flights(lab: Lab) -> Commands:
+    """Rows in the shape of the data set nycflights13: 14 integers, 4 texts and a timestamp, with NA for null."""
+    numbers = [f"hash(n, {column}) % {7 ** (column % 3 + 2)} AS number{column}" for column in range(9)]
+    delays = [f"if(n % 40 = 39, NULL, (hash(n, -{column}) % 900)::INT - 30) AS delay{column}" for column in range(5)]
+    texts = [f"'X' || hash(n, 'text{column}') % {15**column} AS text{column}" for column in range(4)]
+    hour = "strftime(TIMESTAMP '2013-01-01' + to_hours(n // 39), '%Y-%m-%dT%H:%M:%SZ') AS time_hour"
+    rows = f"SELECT {', '.join([*numbers, *delays, *texts, hour])} FROM range(336776) rows(n)"
+    duckdb.sql(f"COPY ({rows}) TO '{lab.folder}/flights.csv' (NULLSTR 'NA')")
+    return _copy_files(lab, "flights.csv", "nullstr = 'NA'")
+
+
+def prepare_small_files(lab: Lab) -> Commands:
+    (lab.folder / "many").mkdir()
+    for number in range(2000):
+        rows = "".join(f"{number * 20 + row},n{row}\n" for row in range(20))
+        (lab.folder / "many" / f"{number}.csv").write_text("id,name\n" + rows)
+    return _copy_files(lab, "many/*.csv")
+
+
+def prepare_nested_json(lab: Lab) -> Commands:
+    with (lab.folder / "events.jsonl").open("w") as file:
+        for number in range(300_000):
+            items = [{"sku": f"s{item}", "n": item} for item in range(number % 4)]
+            event = {"id": number, "user": {"id": number % 977, "name": f"u{number}"}, "items": items}
+            print(json.dumps(event), file=file)
+    return _copy_files(lab, "events.jsonl")
+
+
+# ---- Databases
+
+SMALL_TABLE = """SELECT g id, md5(g::text) AS name, now() AS at, g * 1.5::numeric(9, 2) price
+    FROM generate_series(1, 100) g"""
+_WIDE_COLUMNS = ", ".join(f"g + {column} i{column}, 'v' || g % {column + 7} s{column}" for column in range(150))
+WIDE_TABLE = f"SELECT g id, {_WIDE_COLUMNS} FROM generate_series(1, 20000) g"
+APPLICATION_TABLE = """SELECT gen_random_uuid() id, now() - g * interval '1s' AS at,
+    jsonb_build_object('a', g, 'b', md5(g::text)) doc, array['x', g::text] tags, g / 7.0 amount,
+    '10.0.0.1'::inet + g ip, g * interval '1s' took FROM generate_series(1, 500000) g"""
+BLOB_TABLE = """SELECT g id, (SELECT string_agg(sha512((g * 100000 + h)::text::bytea), '')
+    FROM generate_series(1, 8000) h) body FROM generate_series(1, 300) g"""
+
+
+def _create_tables(lab: Lab, count: int, rows: str) -> str:
+    """Create the tables t0, t1 and so on in a new database of PostgreSQL, and return its name."""
+    database = f"source{len(lab.query('postgres', 'SELECT 1 FROM pg_database'))}"
+    lab.query("postgres", f"CREATE DATABASE {database}")
+    statements = [f"CREATE TABLE t{n} AS {rows}; ALTER TABLE t{n} ADD PRIMARY KEY (id)" for n in range(count)]
+    lab.query(database, "SET synchronous_commit = off", *statements, "ANALYZE")
+    return database
+
+
+def copy_tables(lab: Lab, *, count: int, rows: str, far: bool = False) -> Commands:
+    database = _create_tables(lab, count, rows)
+    digests = [f"SELECT md5(string_agg(md5(t::text), '' ORDER BY id)) FROM t{n} t" for n in range(count)]
+    expected = lab.query(database, *digests)
+    server = lab.far_postgresql if far else lab.postgresql
+    return Commands(
+        f"{COPY} {server}/{database} {server}/copy",
+        f"pg_dump {server}/{database} | psql --quiet {server}/copy",
+        lambda: lab.query("copy", *digests) == expected,
+    )
+
+
+def copy_tables_into_duckdb(lab: Lab) -> Commands:
+    extension = next(lab.environment.glob("lib/*/site-packages/*postgres_scanner/**/*.duckdb_extension"), None)
+    if extension is None:
+        raise MissingToolError(f"{lab.environment} lacks DuckDB's extension for PostgreSQL")
+    database = _create_tables(lab, 200, SMALL_TABLE)
+    rows = " UNION ALL ".join(f"SELECT {n} AS number, * FROM t{n}" for n in range(200))
+    query = f"""SELECT number, id, name, (extract(epoch FROM "at") * 1000000)::bigint, price::decimal(20, 2)
+        FROM ({rows}) AS tables ORDER BY 1, 2"""
+
+    def is_equal() -> bool:
+        with duckdb.connect(lab.folder / "out" / "copy.duckdb", read_only=True) as db:
+            return db.sql(query).fetchall() == lab.query(database, query)
+
+    script = f"LOAD '{extension}'; ATTACH '{lab.postgresql}/{database}' AS source (TYPE postgres, READ_ONLY); BEGIN;"
+    script += "".join(f"CREATE TABLE t{n} AS FROM source.t{n};" for n in range(200)) + "COMMIT"
+    program = f"import duckdb; duckdb.connect('out/copy.duckdb').execute({script!r})"
+    native = shlex.join([str(lab.environment / "bin" / "python"), "-c", program])
+    return Commands(f"{COPY} {lab.postgresql}/{database} out/copy.duckdb", native, is_equal)
+
+
+def copy_mysql_tables(lab: Lab) -> Commands:
+    """One table of 300,000 rows and twenty of 100. The server is MariaDB, since pgloader cannot sign in to MySQL 8."""
+    if not shutil.which("pgloader"):
+        raise MissingToolError("the program pgloader is not installed")
+    client = ["mariadb", "--no-defaults", "-uroot", "-h127.0.0.1", f"-P{URL(lab.mariadb).port}", "--batch", "-N", "-e"]
+    sizes = [300_000, *[100] * 20]
+    script = "CREATE DATABASE shop; USE shop;" + "".join(
+        f"CREATE TABLE t{n} (id INT PRIMARY KEY, name VARCHAR(40), day DATE, price DECIMAL(12, 2));"
+        f"INSERT INTO t{n} SELECT seq, md5(seq), '2020-01-01' + INTERVAL seq % 999 DAY, seq / 4 FROM seq_1_to_{size};"
+        for n, size in enumerate(sizes)
+    )
+    queries = [f"SELECT concat_ws(',', id, name, day, price) FROM t{n} ORDER BY id" for n in range(len(sizes))]
+    expected = subprocess.check_output([*client, script + ";".join(queries)], text=True).splitlines()
+    urls = f"{lab.mariadb}/shop {lab.postgresql}/copy"
+    return Commands(
+        f"{COPY} {urls}",
+        f"pgloader --root-dir $PWD/out {urls}",
+        lambda: [line for (line,) in lab.query("copy", "SET search_path = public, shop", *queries)] == expected,
+    )
+
+
+def _define_postgresql_job(title: str, count: int, rows: str, *, far: bool = False) -> Job:
+    return Job(title, "pg_dump", partial(copy_tables, count=count, rows=rows, far=far))
+
+
+MAIN_JOBS = {
+    "tiny": Job("a CSV file of 16 rows to Parquet", "DuckDB", prepare_tiny_file),
+    "flights": Job("a CSV file of 336,776 rows to Parquet", "DuckDB", prepare_flights),
+    "files": Job("2,000 small CSV files to Parquet", "DuckDB", prepare_small_files),
+    "nested": Job("300,000 nested JSON records to Parquet", "DuckDB", prepare_nested_json),
+    "tables": _define_postgresql_job("200 small tables, PostgreSQL to PostgreSQL", 200, SMALL_TABLE),
+    "far": _define_postgresql_job("40 small tables, with a round trip of 20 ms", 40, SMALL_TABLE, far=True),
+    "wide": _define_postgresql_job("20,000 rows of 301 columns", 1, WIDE_TABLE),
+    "app": _define_postgresql_job("500,000 rows with uuid, jsonb and arrays", 1, APPLICATION_TABLE),
+    "blobs": _define_postgresql_job("300 values of 512 kB", 1, BLOB_TABLE),
+}
+"""The jobs that count for the geometric mean."""
+JOBS = {
+    **MAIN_JOBS,
+    "mysql": Job("21 tables, MariaDB to PostgreSQL", "pgloader", copy_mysql_tables),
+    "duckdb": Job("200 small tables, PostgreSQL to DuckDB", "DuckDB", copy_tables_into_duckdb),
+    "tables2000": _define_postgresql_job("2,000 small tables, PostgreSQL to PostgreSQL", 2000, SMALL_TABLE),
+}

@@ -1,0 +1,85 @@
+"""Holds the measurements against their limits, and renders the tables of the documentation."""
+
+import statistics
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from tests.bench.movers.report import Limit, replace_block
+from tests.bench.whole.jobs import JOBS, MAIN_JOBS
+from tests.bench.whole.lab import Measurement
+from tests.servers import ROOT
+
+MAX_MEAN_RATIO = 2.5
+MAX_RATIO = 4
+MAX_FAR_RATIO = 1.5
+MAX_GROWTH = 1.5
+
+
+class Result(NamedTuple):
+    ours: Measurement
+    native: Measurement
+
+    @property
+    def ratio(self) -> float:
+        return self.ours.seconds / self.native.seconds
+
+
+def format_line(name: str, result: Result) -> str:
+    ours, native = (f"{run.seconds:7.2f} s {run.cpu:6.2f} s CPU {run.megabytes:4} MB" for run in result)
+    return f"{name:11}ours {ours}   {JOBS[name].native_tool:9}{native} {result.ratio:6.1f} x"
+
+
+def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
+    """List the limits for which there are measurements."""
+    if ratios := {name: result.ratio for name, result in results.items() if name in MAIN_JOBS}:
+        mean = statistics.geometric_mean(ratios.values())
+        yield Limit(f"time over the native tool's, geometric mean of {len(ratios)} jobs", mean, MAX_MEAN_RATIO)
+        worst = max(ratios, key=ratios.__getitem__)
+        yield Limit(f"the same, at worst ({worst})", ratios[worst], MAX_RATIO)
+    if "far" in results:
+        yield Limit("the same, over the slow link", results["far"].ratio, MAX_FAR_RATIO)
+    if {"tables", "tables2000"} <= results.keys():
+        growth = results["tables2000"].ours.seconds / results["tables"].ours.seconds / 10
+        yield Limit("time for a table, 2,000 over 200 tables", growth, MAX_GROWTH)
+
+
+def write_pages(results: Mapping[str, Result], machine: str) -> None:
+    """`results`: of all jobs."""
+    mean = statistics.geometric_mean(results[name].ratio for name in MAIN_JOBS)
+    summary = (
+        f"The whole command takes {mean:.1f} times as long as the native tool "
+        f"(geometric mean of the first {len(MAIN_JOBS)} jobs; {machine})."
+    )
+    lines = ["| job | `collect copy` | native tool | ratio | our peak memory |", "|---|---:|---:|---:|---:|"]
+    lines += [
+        f"| {JOBS[name].title} | {result.ours.seconds:.2f} s | {JOBS[name].native_tool}, {result.native.seconds:.2f} s "
+        f"| {result.ratio:.1f} | {result.ours.megabytes} MB |"
+        for name, result in results.items()
+    ]
+    replace_block(ROOT / "docs" / "performance.md", "whole", "\n".join([summary, "", *lines]))
+    (ROOT / "docs" / "whole.svg").write_text(render_chart(results))
+    image = "![Seconds for each job: collect copy against DuckDB, pg_dump and pgloader](docs/whole.svg)"
+    replace_block(ROOT / "README.md", "whole", f"{summary}\n{image}")
+
+
+def render_chart(results: Mapping[str, Result]) -> str:
+    """Render an SVG with two bars for each job, in three columns. Each job has its own scale."""
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {46 + 58 * -(-len(results) // 3)}"',
+        'font-family="sans-serif" font-size="11"><rect width="100%" height="100%" fill="white"/>',
+        '<text x="15" y="24" font-size="14" font-weight="bold">Seconds for each command (shorter is better)</text>',
+    ]
+    for number, (name, result) in enumerate(results.items()):
+        x = 15 + 295 * (number % 3)
+        y = 54 + 58 * (number // 3)
+        parts.append(f'<text x="{x}" y="{y}" font-weight="bold">{JOBS[name].title}</text>')
+        bars = [("collect copy", "#0066cc", result.ours), (JOBS[name].native_tool, "#7f8c99", result.native)]
+        for tool, colour, run in bars:
+            y += 14
+            width = max(1, round(150 * run.seconds / max(result.ours.seconds, result.native.seconds)))
+            parts.append(
+                f'<text x="{x}" y="{y + 2}">{tool}</text>'
+                f'<rect x="{x + 76}" y="{y - 8}" width="{width}" height="11" fill="{colour}"/>'
+                f'<text x="{x + 80 + width}" y="{y + 2}">{run.seconds:.2f}</text>'
+            )
+    return "\n".join([*parts, "</svg>\n"])
