@@ -342,6 +342,13 @@ class Database(abc.ABC):
         `typed`: its values may have their Python form.
         """
 
+    def build_misfit_test(self, column: Column, expected: Type) -> str:
+        """Build a condition that selects all values of an `inferred` column that are not of this type.
+
+        It may select other values too, but never NULL. Returns "" if all values fit.
+        """
+        raise NotImplementedError
+
     @abc.abstractmethod
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """Return a text column that is computed from all values of a row. It stands in for a missing key."""
@@ -457,6 +464,10 @@ class Database(abc.ABC):
     @abc.abstractmethod
     async def list_tables(self, schema: str | None) -> Mapping[str, int | None]:
         """List the tables of a schema with their estimated row counts. `schema` None: the connection's schema."""
+
+    async def list_unreadable_tables(self, schema: str | None) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
+        """List the tables that `list_tables` leaves out because their rows cannot be read, each with the reason."""
+        return {}
 
     async def list_other_schemas(self, schema: str) -> list[str]:  # noqa: ARG002 -- for subclasses
         """List the other schemas of this database that have tables."""

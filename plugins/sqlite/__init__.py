@@ -1,8 +1,9 @@
 """SQLite: its dialect for the source and the sink `sql`.
 
-    system   describes its URLs to commands, connections and the web page
-    dialect  implements `plugins.sql.database` with the module sqlite3
-    types    maps SQLite's declarations to our types, and back
+    system          describes its URLs to commands, connections and the web page
+    dialect         implements `plugins.sql.database` with the module sqlite3
+    types           maps SQLite's declarations to our types, and back
+    virtual_tables  tells full-text and R-tree tables from their internal tables
 
 May import `plugins.sql`, and the modules directly below `plugins`.
 """

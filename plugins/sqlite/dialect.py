@@ -46,6 +46,7 @@ from plugins.sql.database import (
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import serialize_values, to_base64
 from plugins.sqlite import types as sqlite_types
+from plugins.sqlite.virtual_tables import VirtualTable, is_prepared_by_module, parse_virtual_table
 
 T = TypeVar("T")
 
@@ -63,16 +64,19 @@ _Finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_inf
 _JSON_ROWS = list[tuple[int | _Finite | str | None, ...]]
 
 _READS = {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_RECURSIVE}
+_ROW_WRITES = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
 _WRITES = {
-    *(sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE),
+    *_ROW_WRITES,
     *(sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_SAVEPOINT),
     *(sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_DROP_TABLE),
     *(sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_REINDEX),
 }
 _REBUILDS = {sqlite3.SQLITE_CREATE_TRIGGER, sqlite3.SQLITE_DROP_TRIGGER, sqlite3.SQLITE_DROP_INDEX}
 _PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_xinfo", "foreign_key_list"}
-_WRITER_PRAGMAS = {"foreign_keys", "quick_check", "data_version", "page_size"}
-"""ALTER TABLE runs quick_check itself. Full-text indexes, which a trigger may fill, ask for the last two."""
+_FULL_TEXT_PRAGMAS = {"data_version", "page_size"}
+"""Full-text indexes ask for these when they are opened."""
+_WRITER_PRAGMAS = {"foreign_keys", "quick_check", *_FULL_TEXT_PRAGMAS}
+"""ALTER TABLE runs quick_check itself."""
 _SCRIPT_PRAGMAS = {*_PRAGMAS, *_WRITER_PRAGMAS, "analysis_limit", "defer_foreign_keys", "optimize", "user_version"}
 _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 """Functions that let a query run code of its own choice."""
@@ -91,6 +95,9 @@ SELECT fk.id, NULL, {{other}}.name, fk."from",
 FROM sqlite_master AS child, pragma_foreign_key_list(child.name) AS fk, sqlite_master AS parent
 WHERE child.type = 'table' AND child.name NOT GLOB '_collect_*'
   AND parent.type = 'table' AND parent.name = fk."table" COLLATE NOCASE AND {{own}}.name = {PLACEHOLDER}"""
+
+_COLLATIONS = {"BINARY", "NOCASE", "RTRIM"}
+"""The built-in collations. Others, such as Android's LOCALIZED, exist only in the program that wrote the file."""
 
 _BUSY_CODES = ("SQLITE_BUSY", "SQLITE_LOCKED")
 _UNUSABLE_CODES = ("SQLITE_CORRUPT", "SQLITE_NOTADB", "SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")
@@ -146,6 +153,9 @@ class Sqlite(Database):
         }
         kind = {"boolean": "int64", "int64": own, "float64": own, "binary": own}.get(own, "text")
         return msgspec.structs.replace(column, to_json=decoders.get(own), driver_kind=kind)
+
+    def build_misfit_test(self, column: Column, expected: Type) -> str:
+        return sqlite_types.build_misfit_test(f"{column.quoted} COLLATE BINARY", expected)
 
     def build_row_digest(self, columns: Iterable[Column]) -> Column:
         """SQLite has no hash function of its own; see `_digest_values`. A function takes at most 127 arguments."""
@@ -235,8 +245,30 @@ class Sqlite(Database):
         await asyncio.to_thread(self._close_file)
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
+        """Leave out the internal tables of virtual tables, and those of `list_unreadable_tables`."""
         rows = await self.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
-        return {name: None for (name,) in rows if not name.startswith(("sqlite_", "_collect_"))}
+        hidden = {name for table in await self._list_virtual_tables() for name in table.iter_shadow_tables()}
+        hidden.update(map(str.lower, await self.list_unreadable_tables(schema)))
+        names = (name for (name,) in rows if not name.startswith(("sqlite_", "_collect_")))
+        return {name: None for name in names if name.lower() not in hidden}
+
+    async def list_unreadable_tables(self, schema: str | None) -> dict[str, str]:
+        reasons = {}
+        for table in await self._list_virtual_tables():
+            if table.is_contentless:
+                reasons[table.name] = "a full-text index without content"
+                continue
+            try:
+                await self.describe_columns(self.quote_name(table.name))
+            except Permanent as error:
+                if not (missing := re.search(r"(?:no such module|(?:no such|unknown) tokenizer): (.*)", str(error))):
+                    continue  # the table fails when it is read
+                reasons[table.name] = f"needs the SQLite extension {missing[1]}"
+        return reasons
+
+    async def _list_virtual_tables(self) -> list[VirtualTable]:
+        rows = await self.fetch_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table' AND rootpage = 0")
+        return [table for name, definition in rows if (table := parse_virtual_table(name, definition))]
 
     async def digest_table(self, table: str, columns: Sequence[str]) -> str:
         def digest_rows(db: sqlite3.Connection) -> str:
@@ -250,9 +282,8 @@ class Sqlite(Database):
         return await self._run_in_thread(digest_rows)
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        kinds = f"SELECT type FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
-        object_types = await self.fetch_rows(kinds, name)
-        if not object_types:
+        entry = f"SELECT rootpage > 0 FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
+        if not (is_stored := await self.fetch_rows(entry, name)):
             return None
         source = self.quote_name(name)
         described = await self.fetch_rows(f"PRAGMA table_xinfo({source})")
@@ -262,12 +293,15 @@ class Sqlite(Database):
             f"SELECT 1 FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql LIKE '%collate%'", name
         )
         indexes = []
-        for _, index, unique, _, partial in listed:
+        can_sort_by_key = True
+        for _, index, unique, origin, partial in listed:
             parts = [
                 row[2:5] for row in await self.fetch_rows(f"PRAGMA index_xinfo({self.quote_name(index)})") if row[5]
             ]
             names = tuple(part for part, _, _ in parts)
-            if not partial and None not in names:
+            if not {collation.upper() for _, _, collation in parts} <= _COLLATIONS:
+                can_sort_by_key = can_sort_by_key and origin != "pk"
+            elif not partial and None not in names:
                 descending = tuple(part for part, downwards, _ in parts if downwards)
                 collations = tuple((part, self.quote_name(collation)) for part, _, collation in parts if collated)
                 indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
@@ -278,8 +312,9 @@ class Sqlite(Database):
         declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
         if len(key) == 1 and not any(origin == "pk" for _, _, _, origin, _ in listed):  # INTEGER PRIMARY KEY
             columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
-        elif len(key) != 1 and object_types[0][0] == "table" and await self._has_rowid(source):
-            key = [ROWID]
+        elif not (len(key) == 1 and can_sort_by_key) and is_stored[0][0]:  # a virtual table may not seek by rowid
+            is_shadowed = ROWID in map(str.lower, columns)
+            key = [ROWID] if not is_shadowed and await self._has_rowid(source) else key
         return TableSchema(columns=columns, key=tuple(key), declared_key=tuple(declared_key), indexes=indexes)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
@@ -578,11 +613,13 @@ def _exceeds_int64(value: Any) -> bool:
 
 
 def _authorize_reader(action: int, first: str | None, second: str | None, *_: str | None) -> int:
-    """Allow a query to read, and nothing else."""
+    """Allow a query to read, also from virtual tables. The file is opened read-only."""
     allowed = (
         action in _READS
         or (action == sqlite3.SQLITE_FUNCTION and (second or "").lower() not in _FORBIDDEN_FUNCTIONS)
         or (action == sqlite3.SQLITE_PRAGMA and first in _PRAGMAS)
+        or (action == sqlite3.SQLITE_PRAGMA and first in _FULL_TEXT_PRAGMAS and second is None)
+        or (action in _ROW_WRITES and is_prepared_by_module(first or ""))
     )
     return sqlite3.SQLITE_OK if allowed else sqlite3.SQLITE_DENY
 

@@ -71,6 +71,23 @@ _AFFINITIES = {
 }
 """A part of a name -> the type that SQLite takes it for. The first match counts."""
 
+_ODD_SECONDS = "replace(substr({0}, 1, 19), 'T', ' ') IS NOT datetime(substr({0}, 1, 19), '+0 days')"
+_UUID_PATTERN = "-".join("[0-9a-f]" * digits for digits in (8, 4, 4, 4, 12))
+_MISFIT_TESTS = {
+    "text": "",
+    "int64": "typeof({0}) NOT IN ('integer', 'null')",
+    "float64": f"typeof({{0}}) <> 'real' AND ({{0}} NOT BETWEEN -{2**53} AND {2**53} OR typeof({{0}}) = 'text')",
+    "binary": "typeof({0}) NOT IN ('blob', 'null')",
+    "boolean": "{0} NOT IN (0, 1)",
+    "json": "typeof({0}) = 'blob' OR ({0} IS NOT NULL AND NOT json_valid({0}))",
+    "uuid": f"typeof({{0}}) = 'blob' OR {{0}} NOT GLOB '{_UUID_PATTERN}'",
+    "date": "{0} IS NOT date({0}, '+0 days')",
+    "time": "{0} IS NOT time({0}, '+0 days')",
+    "datetime": f"{_ODD_SECONDS} OR length({{0}}) > 26 OR rtrim(substr({{0}}, 20), '0123456789') NOT IN ('', '.')",
+    "timestamp": f"{_ODD_SECONDS} OR datetime({{0}}) IS NULL AND {{0}} NOT NULL OR {{0}} GLOB '*.{'[0-9]' * 7}*'",
+}
+"""A kind -> the condition that selects its doubtful values. Text holds any value."""
+
 
 def from_native_type(declaration: str) -> Type:
     """Return the type of a column with this declaration."""
@@ -110,3 +127,12 @@ def build_value_check(column: Field) -> ValueCheck | None:
     if column.type == types.NULL and has_numeric_affinity(column.native[1] if column.native else ""):
         return lambda value: not (isinstance(value, str) and _NUMERIC_TEXT.fullmatch(value))
     return None
+
+
+def build_misfit_test(value: str, expected: Type) -> str:
+    """Build the SQL of `Database.build_misfit_test` for the expression `value`."""
+    if expected.kind == "decimal" and expected.precision:
+        scale = expected.scale or 0
+        limit = f"1e{expected.precision - scale}"
+        return f"{value} >= {limit} OR {value} <= -{limit} OR round({value}, {scale}) <> {value} OR {value} >= ''"
+    return _MISFIT_TESTS.get(expected.kind, "{0} IS NOT NULL").format(value)

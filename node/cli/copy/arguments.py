@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
-from node.cli.copy.files import detect_lake_format, detect_member_format
+from node.cli.copy.files import detect_database_format, detect_lake_format, detect_member_format
 from node.cli.copy.functions import add_functions
 from node.cli.copy.samples import apply_limit
 from node.cli.failures import UsageError
@@ -228,8 +228,9 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     if parse_caller_address(connection.url):
         return {"plugin": CALLER}
     build = addresses.build_source if role == "source" else addresses.build_sink
+    engine = "" if file_format else detect_database_format(connection.url)
     try:
-        table = build(connection.url, file_format)
+        table = addresses.build_database_file(connection.url, engine) if engine else build(connection.url, file_format)
     except (addresses.InvalidAddress, ValueError) as error:
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None

@@ -84,6 +84,17 @@ def detect_lake_format(path: str) -> str:
     return next((name for name, sign in signs.items() if path and glob.glob(f"{folder}/{sign}")), "")  # noqa: PTH207
 
 
+def detect_database_format(path: str) -> str:
+    """Return "sqlite" or "duckdb" if a local file begins as such a database does, whatever its suffix; otherwise ""."""
+    header = b""
+    with contextlib.suppress(OSError, ValueError, RuntimeError):
+        if (file := Path(path).expanduser()).is_file():  # reading would consume a pipe
+            with file.open("rb") as opened:
+                header = opened.read(16)
+    signs = {"sqlite": header == b"SQLite format 3\0", "duckdb": header[8:12] == b"DUCK" and header[13:] == bytes(3)}
+    return next((name for name, matches in signs.items() if matches), "")
+
+
 def describe_source_files(path: object) -> str:
     """Return a digest that changes when a local source file is added, removed or changed; "" for other sources."""
     if (local := to_local_path(path)) is None:

@@ -122,7 +122,8 @@ async def describe_table(
         index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
     ]
     primary_key = described.key or next(iter(identifying), ())
-    identifying.append((db.rowid_column,))
+    if db.rowid_column not in map(str.lower, described.columns):
+        identifying.append((db.rowid_column,))
     if not any({*columns} <= {*key} for columns in identifying):
         key = [*dict.fromkeys([*key, *primary_key])]
     only = "ONLY " if described.inherited and not children else ""
@@ -149,6 +150,15 @@ def find_primary_key(table: TableSchema) -> tuple[str, ...]:
     unique = [index.columns for index in (*table.indexes, *table.prefix_indexes) if index.unique and index.not_null]
     keys = (table.declared_key, table.key, *unique)
     return next((key for key in keys if key and {*key} <= table.columns.keys()), ())
+
+
+async def has_null_key(db: Database, source: str, columns: Mapping[str, Column], key: Sequence[str]) -> bool:
+    """Check whether a row has NULL in the primary key, which then identifies no rows. Only SQLite allows that.
+
+    `source`: the SQL after FROM.
+    """
+    tests = [f"{columns[name].quoted} IS NULL" for name in key if columns[name].inferred and columns[name].nullable]
+    return bool(tests and await db.fetch_rows(f"SELECT 1 FROM {source} WHERE {' OR '.join(tests)} LIMIT 1"))  # noqa: S608 -- quoted
 
 
 async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relation:

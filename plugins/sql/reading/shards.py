@@ -43,6 +43,7 @@ MIN_ROWS_TO_SHARD = 10_000
 """Rows. A table with fewer is one shard, because more would cost time."""
 IRREGULAR = "n"
 INDEX_ORDER = "i"
+NULL_KEY = "u"
 """Flags in the key of a shard: the arguments of `Relation.adapt_order`."""
 MIN_INTEGER_KEY = -(2**63)
 """The lowest integer key."""

@@ -9,7 +9,8 @@ after they were read.
 
 Shard keys begin with a number. If several tables are one stream, the table follows: `0003-orders`. Letters after the
 number record how the plan ordered the rows (see `Relation.adapt_order`), because all shards must use that same order:
-`n` if the key is irregular, and `i` if it follows the directions and collations of its index.
+`n` if the key is irregular, and `i` if it follows the directions and collations of its index. `u` says that the
+primary key has NULLs, so that the batches declare none.
 """
 
 import contextlib
@@ -48,12 +49,13 @@ from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.cursor_boundary import find_max_value
 from plugins.sql.reading.horizon import PendingBound, find_horizon
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
-from plugins.sql.reading.probing import probe_fields
-from plugins.sql.reading.relation import Relation
+from plugins.sql.reading.probing import probe_fields, sample_fields
+from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
 from plugins.sql.reading.shards import (
     INDEX_ORDER,
     IRREGULAR,
+    NULL_KEY,
     UpperBound,
     has_irregular_key,
     plan_incremental_shards,
@@ -165,6 +167,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
             if table:
                 fields = tuple(column.field for column in table.columns.values())
                 key = relation.find_primary_key(table)
+                key = () if await has_null_key(db, db.quote_table(schema, name), table.columns, key) else key
                 streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
 
@@ -196,7 +199,12 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         return [*await (await self._ensure_connected()).list_tables(self.options.schema)]
 
     async def list_omissions(self) -> list[str]:
-        if not self.options.is_whole_schema or self.options.schema != "public":
+        if not self.options.is_whole_schema:
+            return []
+        if unreadable := await (await self._ensure_connected()).list_unreadable_tables(self.options.schema):
+            names = [f"{name} ({why})" for name, why in unreadable.items() if not self.options.excludes_table(name)]
+            return [f"tables left out: {', '.join(names)}"] if names else []
+        if self.options.schema != "public":
             return []
         others = ", ".join(await (await self._ensure_connected()).list_other_schemas("public"))
         return (
@@ -207,6 +215,8 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         if self.options.is_whole_schema and not name:
             return Stream(name=self.options.stream)
         (table,) = await self._describe_relations(name)
+        if await has_null_key(await self._ensure_connected(), table.source, table.columns, table.primary_key):
+            table = msgspec.structs.replace(table, primary_key=())
         return Stream(name=self.options.stream or table.name, schema=table.schema)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
@@ -223,11 +233,13 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         for table in relations:
             irregular = await has_irregular_key(db, table)
             index_order = table.key_index is not None
+            flags = INDEX_ORDER * index_order
+            flags += NULL_KEY * await has_null_key(db, table.source, table.columns, table.primary_key)
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
             columns = hash_columns([*table.columns]) if request.mode == "full" else ""
             label = f"-{_make_table_label(table.name)}" if combined else ""
             for plan in await self._plan_relation(adapted, request, bound, len(relations)):
-                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
+                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{flags}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key, columns=columns))
         return plans
 
@@ -291,6 +303,7 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         table = await self._describe_shard_relation(context)
         require_planned_columns(context.shard, table.name, [*table.columns])
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
+        table = msgspec.structs.replace(table, primary_key=()) if NULL_KEY in flags else table
         db = await self._ensure_connected()
         stream = self.options.stream or table.name
         table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
@@ -331,13 +344,18 @@ class SqlSource(Source[SqlSourceOptions], ReadsByKey):
         """Probe the table, unless an earlier incremental run has. A search of all rows in each run would be slow."""
         key = PROBED_FIELDS_KEY.format(table.name)
         db = await self._ensure_connected()
-        if request.since is None or not any(column.fallback for column in table.columns.values()):
-            return await probe_fields(db, table)
+        if request.since is None:
+            return await probe_fields(db, table, is_final=request.mode == "full")
         if request.since.value is not None:
             known = msgspec.convert(request.source_state.get(key, {}), Schema).index_fields()
             columns = table.columns.values()
-            return Schema(tuple(column.fallback[1] for column in columns if column.fallback and column.name in known))
-        if (probed := await probe_fields(db, table)).fields:
+            fields = (await sample_fields(db, table)).index_fields()
+            fields |= {
+                column.name: known[column.name] for column in columns if column.inferred and column.name in known
+            }
+            fallbacks = (column.fallback[1] for column in columns if column.fallback and column.name in known)
+            return Schema((*fields.values(), *fallbacks))
+        if (probed := await probe_fields(db, table, is_final=False)).fields:
             self.source_state[key] = msgspec.to_builtins(probed)
         return probed
 
