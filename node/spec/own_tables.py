@@ -27,8 +27,8 @@ def writes_into_source(
     written = str(sink.get("table") or sink.get("collection")).replace(PLACEHOLDER, str(source.get("stream") or read))
     if source.get("query") or written.lower() != read.lower():
         return False
-    place = _locate_schema(source, find_connection(source))
-    return place == _locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
+    place = locate_schema(source, find_connection(source))
+    return place == locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
 
 
 def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
@@ -58,7 +58,7 @@ def _unwrap_subquery(match: re.Match[str]) -> str:
     return f"{word} ? {match[2]} " if word.lower() in _BEFORE_ROWS and not is_operand else f"{word} ? "
 
 
-def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:
+def locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:
     """Return what identifies a schema, whichever user, parameters and defaults its address has."""
     url = connection.url if connection else str(table.get("url", ""))
     schema = table.get("schema")

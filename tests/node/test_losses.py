@@ -209,6 +209,52 @@ def test_a_copy_that_equals_its_source_asks_nothing(shop: Shop, sink: dict[str, 
     assert shop.read_copy() == [(2, "new"), (3, "old")]
 
 
+@pytest.mark.parametrize(
+    ("sink", "source"),
+    [
+        ({"table": "a"}, {"table": "b"}),
+        ({"table": "a"}, {"table": None, "query": "SELECT * FROM b"}),
+        ({}, {"path": "other"}),
+        ({"several": True}, {"path": "other"}),
+        ({"mode": "upsert", "key": ["id"], "on_delete": "delete"}, {"path": "other"}),
+    ],
+    ids=["table", "query", "file", "schema", "mirror"],
+)
+def test_another_source_replaces_no_copy_unasked(
+    shop: Shop, node: RunningNode, sink: dict[str, Any], source: dict[str, Any]
+) -> None:
+    client = shop.client
+    spec = shop.build_spec(**sink)
+    client.run(spec)
+    shop.change("DELETE FROM b WHERE id > 1")
+    if "path" in source:
+        Shop(node, f"other{shop.name}").change("DELETE FROM a WHERE id > 1")
+        source = {"path": f"other{shop.name}.db"}
+    moved = spec | {"source": {name: value for name, value in (spec["source"] | source).items() if value}}
+    with pytest.raises(Unconfirmed, match=rf"would read another source.*copied from .*{shop.name}\.db"):
+        client.apply(moved)
+    if "path" in source:
+        with pytest.raises(Unconfirmed, match="another source"):
+            client.apply(moved, reload=True)
+    assert client.plan_edit(shop.name, moved | {"sink": spec["sink"] | {"path": "new.db"}}).losses == []
+    client.delete_task(shop.name)
+    with pytest.raises(Unconfirmed, match="another source"):
+        client.submit(moved)
+    assert len(shop.read_copy()) == 3
+    client.wait(client.submit(moved, yes=True))
+    assert shop.read_copy() == [(1, "old")]
+
+
+def test_a_change_of_the_source_that_replaces_no_other_rows_asks_nothing(shop: Shop) -> None:
+    spec = shop.build_spec()
+    with pytest.raises(RunFailed):
+        shop.client.run(spec | {"source": spec["source"] | {"table": "misspelt", "stream": "a"}})
+    for source in ({}, {"timeout": 1200}, {"path": f"./{shop.name}.db", "schema": "main"}, {"table": "b"}):
+        shop.client.run(spec | {"source": spec["source"] | source})
+    assert len(shop.read_copy()) == 3
+    shop.client.run(shop.build_spec(several=True))
+
+
 @pytest.mark.parametrize("several", [False, True])
 def test_rows_that_others_added_to_a_full_copy_are_not_dropped_unasked(shop: Shop, *, several: bool) -> None:
     client = shop.client

@@ -4,9 +4,10 @@ The decision looks at the commands that an action writes, and not at the action.
 a repeated submit are treated alike: each makes streams start over, and the next run then replaces their copies.
 
 Replacing a copy loses nothing if the copy equals the source by design, as a plain full copy and a mirror that
-follows deletes do. All other copies keep rows that the source may no longer have.
+follows deletes do. All other copies keep rows that the source may no longer have. And no copy
+can be made again from another source, so an edit that points the task elsewhere counts as a loss for all of them.
 
-Such a copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
+A plain copy can also have rows that others added. Only the sink knows of them, so `CopyInspections` asks it
 before a change that starts the copy over.
 """
 
@@ -40,6 +41,7 @@ from node.services.tasks.streams import describe_streams
 from node.spec import streams
 from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
+from node.spec.origins import fills_from_other_source
 from plugins.registry import Registry
 from state import merge
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
@@ -136,7 +138,44 @@ class TaskLosses:
             return self._list_overwrites(self._list_site_streams(["*"]), None)
         after = self._find_new_spec(commands)
         leaving = [site for site in sites if not (after.sites or {}).items() <= site.labels.items()]
-        return [*self._list_copy_losses(commands, after), *list_backlog_losses(leaving, {str(self._reader.id)})]
+        copy_losses = [*self._list_copy_losses(commands, after)]
+        source_losses = self._list_source_losses(after, {table for loss in copy_losses for table in loss.tables})
+        return [*source_losses, *copy_losses, *list_backlog_losses(leaving, {str(self._reader.id)})]
+
+    def _list_source_losses(self, after: TaskSpec, named: set[str]) -> list[Loss]:
+        """Describe the copies that `after` would fill from another source. `named`: those of the other losses."""
+        if after.source == self._spec.source or not self._list_replaceable_sinks(self._spec):
+            return []
+        known = self._list_streams() if self._spec.sites is None else self._list_site_streams(["*"])
+        replaced = [
+            stream
+            for stream in known
+            if self._has_written(stream)
+            and not self._is_history(stream)
+            and _is_selected(stream.name, after, self._source)
+            and fills_from_other_source(self._spec, after, stream.name, self._registry)
+        ]
+        tables = tuple(table for table in self._name_tables(replaced, self._spec) if table not in named)
+        if not tables:
+            return []
+        effect = (
+            f"{self._name} would read another source, and replace the rows that it has copied from "
+            f"{_name_endpoint(self._spec.source)}"
+        )
+        return [Loss(effect=effect, tables=tables, alternative="to keep them, also choose another table or folder")]
+
+    def _is_history(self, stream: StreamDetail) -> bool:
+        """Check whether every sink gets the changes of the stream as a history, which is never replaced."""
+        modes = {self._get_write_mode(stream, index) for index in range(len(self._spec.sink))}
+        return stream.mode == "changes" and "upsert" not in modes
+
+    def _has_written(self, stream: StreamDetail) -> bool:
+        """Unlike `_has_rows`, leave out a run that has read nothing. Its address may be the mistake to correct."""
+        reader = self._reader
+        is_forgotten = reader.facts.summaries or (reader.desired.deleted and not reader.facts.runs)
+        if stream.copied_at or self._spec.sites is not None or is_forgotten:
+            return True
+        return any(run.records.written for run in reader.list_runs())
 
     def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
         """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
@@ -378,9 +417,13 @@ class TaskLosses:
         return sum(stream.rows or 0 for stream in kept) or None
 
     def _name_tables(self, chosen: Sequence[StreamDetail], spec: TaskSpec) -> tuple[str, ...]:
-        sinks = [describe_endpoint(spec.sink[index]) for index in self._list_replaceable_sinks(spec)]
-        whole = [" of ".join(filter(None, (sink.objects, sink.place))) or sink.system for sink in sinks]
+        whole = [_name_endpoint(spec.sink[index]) for index in self._list_replaceable_sinks(spec)]
         return tuple(name for stream in chosen for name in ([stream.name] if stream.name else whole))
+
+
+def _name_endpoint(table: PluginTable) -> str:
+    endpoint = describe_endpoint(table)
+    return " of ".join(filter(None, (endpoint.objects, endpoint.place))) or endpoint.system
 
 
 def _follows_deletes(sink: PluginTable, *, changes: bool) -> bool:

@@ -206,7 +206,7 @@ async def test_commands_reach_all_sites_or_one(client: AsyncClient) -> None:
     await two.wait_for_assignment("orders", paused=False, generation=0, retries=0, accepts=1, **common)
 
     await client.control_task("orders", "resume")
-    await client.replace_task("orders", spec | {"source": spec["source"] | {"table": "returns"}})
+    await client.replace_task("orders", spec | {"source": spec["source"] | {"table": "returns"}}, yes=True)
     await one.wait_for_assignment("orders", paused=False, generation=2)
     assert (await client.control_task("orders", "cancel")).state == "cancelled"
     await two.wait_for_assignment("orders", paused=True, generation=1)
