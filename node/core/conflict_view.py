@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from collect_node.schema.tasks import LostEdit
+from node.spec.masks import has_unknown_masks
 from node.spec.problems import redact_value
 from state.merge import DesiredState
 
@@ -44,6 +45,14 @@ def list_conflict_warnings(task_id: str, desired: DesiredState, lost_edits: list
 def _describe_lost_edit(edit: LostEdit) -> str:
     value = msgspec.json.encode(edit.value).decode()[:MAX_VALUE_LENGTH]
     change = f"removed {edit.part}" if edit.value is None else f"set {edit.part} = {value}"
-    masks = "; its masks and dropped fields still apply" if edit.part.endswith("transform") else ""
-    outcome = f"lost against a concurrent edit, because {edit.reason}{masks}"
+    outcome = f"lost against a concurrent edit, because {edit.reason}{_describe_kept_masks(edit)}"
     return f"the edit of {edit.at} that {change} {outcome}; {DISMISS}"
+
+
+def _describe_kept_masks(edit: LostEdit) -> str:
+    if not edit.part.endswith("transform"):
+        return ""
+    kept = "; its masks and dropped fields still apply"
+    if has_unknown_masks(edit.value or []):
+        return f"{kept}, but its compute, set and where do not: add them again if they hide values"
+    return kept

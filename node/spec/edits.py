@@ -152,9 +152,11 @@ class _ThreeWayMerge:
         for part in contested:
             value = self._loser.get(part)
             if part[-1] == "transform" and part[0] in ("transform", "streams"):
-                parts[part] = keep_masks(parts.get(part) or [], value or []) or None
-            elif reason == SAME_PART:
-                parts[part] = keep_exclusions(part, parts.get(part), value)
+                parts[part] = keep_masks(parts.get(part) or [], value or [], self._base.get(part) or []) or None
+            elif (narrowed := keep_exclusions(part, parts.get(part), value)) != parts.get(part):
+                # A source that the winner has narrowed to one table, for example, has no option `exclude`.
+                is_valid = not _find_new_error(_join_parts(parts | {part: narrowed}), self._sides)
+                parts |= {part: narrowed} if is_valid else {}
             if parts.get(part) != value:
                 edited_ms = self._changed_ms.get(part[0], 0) if self._edit_wins else 0
                 self.lost.append(LostChange(".".join(part), value, edited_ms or self._edit.at_ms, reason))

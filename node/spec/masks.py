@@ -3,9 +3,9 @@
 They are added as further steps at the end, so the steps of the winner see the records that they were written for.
 A name that does not bind there stops the table, as any other name does.
 
-A transform of another package may hide fields too, and a replica that lacks the package cannot tell. So it is carried
-over, unless the winner uses the same plugin: running it twice could change the values twice. A Python function
-with `masks` is carried over unless the winner has that very function.
+A Python function or a transform of another package may hide fields too, and a replica cannot tell which. So these are
+carried over as they are, and so is a `schema` that discards fields. Such a step keeps its position if the steps before
+it are the same in both lists, because the winner may rename the fields that it looks for.
 """
 
 import re
@@ -71,24 +71,36 @@ class _Protections:
         return self.renamed.get(name, name)
 
 
-def keep_masks(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
-    """Return the transforms of the winner, followed by steps that hide the fields which only the loser hides."""
-    known = {"fields", "schema", *(step["plugin"] for step in winner)}
-    functions = {step.get("function") for step in winner}
-    steps = [*winner]
-    for step in loser:
-        if step["plugin"] not in known or (step.get("masks") and step.get("function") not in functions):
-            steps.append(step)
-    for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
-        if options := _build_missing_options(_trace_fields(steps, stream), _trace_fields(loser, stream)):
-            steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})
-    return steps
+def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[PluginTable]) -> list[PluginTable]:
+    """Return the transforms of the winner, with steps that hide the fields which only the loser hides.
+
+    `base`: the transforms before both edits.
+    """
+    masking = {step["function"] for step in loser if step["plugin"] == "python" and step.get("masks")}
+    steps = [step | {"masks": True} if _get_function(step) in masking else step for step in winner]
+    for index, step in enumerate(loser):
+        if not _is_carried_over(step, winner, base):
+            continue
+        if steps[:index] == loser[:index]:
+            steps.insert(index, step)
+        else:
+            steps += [*_list_missing_steps(steps, loser[:index]), step]
+    return steps + _list_missing_steps(steps, loser)
+
+
+def has_unknown_masks(transforms: list[PluginTable]) -> bool:
+    """Check whether `fields` steps may hide values in ways that `keep_masks` cannot tell from other changes."""
+    return any(step.get("plugin") == "fields" and step.keys() & {"compute", "set", "where"} for step in transforms)
 
 
 def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
-    """Return the winner's value of an option, narrowed so that it leaves out the tables and columns of both edits."""
+    """Return the winner's value of a part, narrowed so that it leaves out the tables and columns of both edits."""
     if part[0] == "streams" and part[-1] == "skip":
         return True if loser is True else winner
+    if part == ("source",):
+        return _narrow_option(("source", "exclude"), winner, loser)
+    if part == ("sink",) and len(winner) == len(loser):
+        return [_narrow_option(("sink", "columns"), *tables) for tables in zip(winner, loser, strict=True)]
     if not isinstance(loser, list) or not isinstance(winner, list | None):
         return winner
     if part == ("source", "exclude"):
@@ -96,6 +108,35 @@ def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
     if part == ("sink", "columns") and loser:
         return [name for name in winner or loser if name in loser] or winner
     return winner
+
+
+def _narrow_option(part: tuple[str, str], winner: PluginTable, loser: PluginTable) -> PluginTable:
+    value = keep_exclusions(part, winner.get(part[1]), loser.get(part[1]))
+    return winner | {part[1]: value} if value else winner
+
+
+def _get_function(step: PluginTable) -> str | None:
+    return step.get("function") if step["plugin"] == "python" else None
+
+
+def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[PluginTable]) -> bool:
+    """A step that only the winner has edited is not, and no function is called twice."""
+    if step["plugin"] == "fields" or (step["plugin"] == "schema" and step.get("new_fields") != "discard"):
+        return False
+    function = _get_function(step)
+    if step in winner or (function and function in map(_get_function, winner)):
+        return False
+    is_edited = step in base and any(other["plugin"] == step["plugin"] and other not in base for other in winner)
+    return bool(step.get("masks")) or not is_edited
+
+
+def _list_missing_steps(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
+    """List the `fields` steps that hide, after the winner, what only the `fields` steps of the loser hide."""
+    steps = list[PluginTable]()
+    for stream in sorted({step.get("stream", "") for step in loser if step["plugin"] == "fields"}):
+        if options := _build_missing_options(_trace_fields(winner + steps, stream), _trace_fields(loser, stream)):
+            steps.append({"plugin": "fields", **options, **({"stream": stream} if stream else {})})
+    return steps
 
 
 def _trace_fields(steps: list[PluginTable], stream: str) -> _Protections:

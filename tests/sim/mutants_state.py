@@ -342,7 +342,7 @@ def the_last_edit_wins_everything() -> list[Patch]:
 @planted
 def masks_lose_with_their_edit() -> list[Patch]:
     """If two concurrent edits change the transforms, the masks of the losing one are gone."""
-    return [(edits, "keep_masks", lambda winner, _loser: winner), _forget_merges()]
+    return [(edits, "keep_masks", lambda winner, *_: winner), _forget_merges()]
 
 
 @planted

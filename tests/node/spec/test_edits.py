@@ -104,6 +104,29 @@ def test_a_dropped_field_stays_dropped_if_plugins_refuse_the_merge() -> None:
     assert list_lost(task) == {"priority": 2}
 
 
+@pytest.mark.parametrize(
+    "winner",
+    [
+        {"source": {"plugin": "sql", "url": "postgresql://db/other", "schema": "public"}},
+        {"source": {"plugin": "sql", "url": "postgresql://db/shop", "schema": "public"}, "schedule": None},
+    ],
+    ids=["another source", "invalid together"],
+)
+def test_excluded_tables_stay_out_if_the_whole_source_loses(winner: dict[str, Any]) -> None:
+    source = {"plugin": "sql", "url": "postgresql://db/shop", "schema": "public", "exclude": ["cards"]}
+    sink = [SPEC["sink"][0] | {"table": "{stream}"}]
+    loser = edit(source=source, sink=sink, streams={"staff": {"skip": True}}, overlap="queue", generation=1)
+    task = show_merged_task(loser, edit(generation=1, sink=sink, **winner))
+    assert task.spec["source"] == winner["source"] | {"exclude": ["cards"]}
+    assert task.spec["streams"] == {"staff": {"skip": True}}
+
+
+def test_a_lost_expression_is_reported_as_a_possible_mask() -> None:
+    hashed = edit(generation=1, transform=[fields(compute={"email": "md5(email)"})])
+    task = show_merged_task(hashed, edit(generation=1, transform=[fields(drop=["card"])]))
+    assert "compute, set and where do not" in task.warnings[0]
+
+
 def test_two_new_sinks_are_not_mixed_into_a_third() -> None:
     moved = [SPEC["sink"][0] | {"path": "lake:other.db"}]
     renamed = [SPEC["sink"][0] | {"table": "users"}]
@@ -132,4 +155,4 @@ def test_a_lost_url_is_shown_without_its_password() -> None:
     ],
 )
 def test_the_winner_hides_what_the_loser_hid(winner: dict[str, Any], loser: dict[str, Any], added: Any) -> None:
-    assert keep_masks([winner], [loser]) == ([winner, added] if added else [winner])
+    assert keep_masks([winner], [loser], []) == ([winner, added] if added else [winner])
