@@ -122,6 +122,23 @@ async def test_a_table_without_transactions_is_reported(client: AsyncClient, nod
     assert (await run_again(client, task)).warnings == []
 
 
+@pytest.mark.parametrize("in_source", [True, False])
+async def test_a_pattern_of_a_change_stream_must_match(client: AsyncClient, mariadb: str, *, in_source: bool) -> None:
+    origin = ScratchDatabase(mariadb)
+    origin.run(*PEOPLE)
+    source = {"plugin": "mysql-changes", "url": origin.url, "idle_timeout": 0.1}
+    sink = {"plugin": "sql", "path": f"pattern{in_source}.db", "table": "{stream}"}
+    spec: dict[str, Any] = {"source": source | {"tables": ["t*", "zz*"]}}
+    if not in_source:  # as `collect copy --table` writes it
+        spec = {"source": source, "streams": {"*": {"skip": True}, "t*": {"skip": False}, "zz*": {"skip": False}}}
+    task = await run_task(client, mode="incremental", sink=sink, **spec)
+    assert "has no table 'zz*'" in str(task.last_error), task
+    origin.run("CREATE TABLE zz1 (id int PRIMARY KEY)")
+    assert (await run_again(client, task)).state == "succeeded"
+    origin.run("DROP TABLE zz1")
+    assert "has no table 'zz*'" not in str((await run_again(client, task)).last_error), "it has matched once"
+
+
 async def test_a_mirror_without_transactions_is_reported(client: AsyncClient, mariadb: str) -> None:
     origin = ScratchDatabase(mariadb)
     copy = ScratchDatabase(mariadb)

@@ -30,6 +30,7 @@ async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = 
     search = _NameSearch(plugins)
     async with contextlib.AsyncExitStack() as search.stack:
         await search.bind_excluded_tables()
+        await search.bind_followed_patterns()
         if plugins.binder.has_several_streams and (tables is not None or not search.has_bound_all()):
             listed = await search.list_tables() if tables is None else tables
             search.bind_named_tables(listed)
@@ -88,6 +89,22 @@ class _NameSearch:
                 message = f"has no table {name!r}, which exclude names; {suggest_name(name, existing)} {remedy}"
                 raise Permanent(message, code="options")
             binder.record_match(_TABLES, name)
+
+    async def bind_followed_patterns(self) -> None:
+        """A misspelt pattern would leave its tables out of a change stream. Other sources check it when they plan."""
+        binder = self._binder
+        source = self._plugins.registry.get_source(self._plugins.source)
+        if not source.captures_changes:
+            return
+        wanted, _ = streams.list_stream_filters(binder.spec.source, source)
+        wanted += [name for name, rule in binder.spec.streams.items() if rule.skip is False]
+        unbound = [name for name in wanted if streams.is_stream_pattern(name) and not binder.is_bound(_TABLES, name)]
+        if not unbound or (existing := await (await self._open_source()).list_all_streams()) is None:
+            return
+        for pattern in unbound:
+            if not any(streams.matches_stream(pattern, name) for name in existing):
+                raise Permanent(f"has no table {pattern!r}; {suggest_name(pattern, existing)}", code="options")
+            binder.record_match(_TABLES, pattern)
 
     def _list_hiding_patterns(self) -> list[str]:
         def hides_fields(table: PluginTable) -> bool:
