@@ -33,7 +33,12 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
-from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
+from node.spec.credentials import (
+    list_credential_warnings,
+    refuse_crawl_credentials,
+    refuse_sign_in_credentials,
+    refuse_url_credentials,
+)
 from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
@@ -170,6 +175,7 @@ class SpecChecker:
             if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
                 refuse_url_credentials(table, f"/{role}", problems)
             refuse_crawl_credentials(table, f"/{role}", problems)
+            refuse_sign_in_credentials(table, f"/{role}", problems)
 
     def _is_tenant_isolated(self, tenant: str) -> bool:
         return self._token_tenant is not None or (tenant != DEFAULT and tenant in self._tenants)

@@ -15,6 +15,16 @@ _NAME = re.compile(
 )
 MIN_KEY_LENGTH = 16
 """Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
+_URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
+_AUTH_REMEDY = 'send it as {secret = "NAME"} in body or headers of auth'
+_SIGN_IN_URLS = {
+    "auth/url": f"{_AUTH_REMEDY}, or move auth to a connection, which is stored as a secret",
+    "auth/token_url": f"{_AUTH_REMEDY}, or move auth to a connection, which is stored as a secret",
+    "catalog/auth/url": _AUTH_REMEDY,
+    "catalog/auth/token_url": _AUTH_REMEDY,
+    "login/url": 'send it as {secret = "NAME"} in fields of login, or in headers',
+}
+"""The path of an option -> where its credential belongs."""
 
 
 def is_credential(name: str) -> bool:
@@ -38,21 +48,35 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
     ]
 
 
+def list_url_credentials(url: object) -> list[str]:
+    """List the names of the credentials that an HTTP address has in clear text."""
+    if not (isinstance(url, str) and url.lower().startswith(("http://", "https://"))):
+        return []
+    query = parse_qsl(url.partition("?")[2].partition("#")[0])
+    return [name[:64] for name, value in query if is_credential(name) and _is_literal_text(value)]
+
+
 def refuse_url_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
     """Report a token in the HTTP address of a source or sink that has the option `params`, without repeating it."""
     for option in ("url", "path"):
-        url = table.get(option)
-        if isinstance(url, str) and url.startswith(("http://", "https://")):
-            query = parse_qsl(url.partition("?")[2].partition("#")[0])
-            for name in [name for name, value in query if is_credential(name) and _is_literal_text(value)]:
-                remedy = (
-                    f'run `collect secrets set NAME`, and move it to params = {{{name[:64]} = {{secret = "NAME"}}}}'
-                )
-                problems.add(f"{pointer}/{option}", f"has the credential {name[:64]} in clear text", remedy=remedy)
+        for name in list_url_credentials(table.get(option)):
+            remedy = f'run `collect secrets set NAME`, and move it to params = {{{name} = {{secret = "NAME"}}}}'
+            problems.add(f"{pointer}/{option}", f"has the credential {name} in clear text", remedy=remedy)
     parents = table.get("parent")
     for index, parent in enumerate(parents if isinstance(parents, list) else [parents]):
         if isinstance(parent, dict):
             refuse_url_credentials(parent, f"{pointer}/parent" + f"/{index}" * isinstance(parents, list), problems)
+
+
+def refuse_sign_in_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
+    """Report a token or a password in an address at which a source or sink signs in, without repeating it."""
+    for path, remedy in _SIGN_IN_URLS.items():
+        url: object = table
+        for option in path.split("/"):
+            url = url.get(option) if isinstance(url, dict) else None
+        has_password = isinstance(url, str) and _URL_WITH_PASSWORD.match(url)
+        for name in ["password"] if has_password else list_url_credentials(url):
+            problems.add(f"{pointer}/{path}", f"has the credential {name} in clear text", remedy=remedy)
 
 
 def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:

@@ -148,15 +148,12 @@ async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRule
     devnull = asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
     command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.apprise_process")
-    process = await asyncio.create_subprocess_exec(
-        *command, stdin=pipe, stdout=devnull, stderr=devnull, env=environment
-    )
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=devnull, env=environment)
     try:
-        await process.communicate(payload)
+        refusal, _ = await process.communicate(payload)
     finally:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        raise DeliveryError(
-            "Apprise could not send it; unless [network] refuses the address, `apprise -vv -b test URL` tells why"
-        )
+        reason = refusal.decode(errors="replace") or "`apprise -vv -b test URL` tells why"
+        raise DeliveryError(f"Apprise could not send it: {reason}")

@@ -11,6 +11,7 @@ from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
 from node.source_slots import SLOT_LAG
 from node.spec import units
+from node.spec.credentials import list_url_credentials
 from node.spec.model import RequestBody
 
 SecretName = Annotated[dict[Literal["secret"], str], msgspec.Meta(min_length=1)]
@@ -41,7 +42,11 @@ class Receiver(RequestBody, kw_only=True):
             raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
         if self.kind == "email" and self.password and not self.user:
             raise ValueError("a mail server needs a user for the password; add user")
-        if isinstance(self.url, str) and self.kind != "apprise" and self.parse_url(self.url).password:
+        if not isinstance(self.url, str):
+            return
+        if self.kind == "apprise" or list_url_credentials(self.url):  # Apprise has tokens in any part of a URL
+            raise ValueError('url must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')
+        if self.parse_url(self.url).password:
             raise ValueError('url holds a password; give user, and password = {secret = "NAME"}')
 
     def parse_url(self, text: str) -> URL:

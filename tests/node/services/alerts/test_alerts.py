@@ -8,7 +8,8 @@ import shlex
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import Any
+from pathlib import Path
+from typing import Any, Literal
 
 import pytest
 from msgspec.json import encode
@@ -277,9 +278,36 @@ async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.M
         url = inbox.url.replace("http", "json")
         monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
         denying = AlertSender(Secrets(None), NetworkRules(deny=["127.0.0.0/8"]))
-        with pytest.raises(DeliveryError, match="could not send"):
+        with pytest.raises(DeliveryError, match=r"127\.0\.0\.1 is denied"):
             await denying.deliver_message(Receiver(kind="apprise", url=url), message)
         await courier.deliver_message(Receiver(kind="apprise", url=url), message)
-        with pytest.raises(DeliveryError, match="could not send"):
+        with pytest.raises(DeliveryError, match="could not send it: `apprise -vv"):
             await courier.deliver_message(Receiver(kind="apprise", url=f"{url}/broken"), message)
     assert [(body["title"], body["type"]) for body in inbox.find_bodies()] == [("[firing] Größe", "failure")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("url", "refusal"),
+    [
+        ("workflows://127.0.0.1:9/flow/signature?template={file}", "files of the node"),
+        ("syslog://", "host of the node"),
+    ],
+)
+async def test_apprise_uses_nothing_of_the_host(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, url: str, refusal: str
+) -> None:
+    monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
+    (file := tmp_path / "private.json").write_text('{"type": "message", "attachments": []}')
+    now = datetime.now(UTC)
+    alert = Alert(id="a", tenant=None, rule="manual", cause="c", state="firing", since=now, updated_at=now)
+    receiver = Receiver(kind="apprise", url=url.format(file=file))
+    with pytest.raises(DeliveryError, match=refusal):
+        await AlertSender(Secrets(None), NetworkRules()).deliver_message(receiver, AlertMessage(alert, "r", "m", ""))
+
+
+@pytest.mark.parametrize(("kind", "url"), [("apprise", "tgram://1:abc/2"), ("webhook", "https://x.org/?token=abc")])
+def test_a_receiver_with_a_token_in_its_url_needs_a_secret(kind: Literal["apprise", "webhook"], url: str) -> None:
+    with pytest.raises(ValueError, match="url must be a secret"):
+        Receiver(kind=kind, url=url).check()
+    Receiver(kind=kind, url={"secret": "URL"}).check()

@@ -78,6 +78,23 @@ async def test_a_token_in_the_url_of_a_crawl_is_refused(owner: AsyncClient) -> N
     assert b"t0ps3cret" not in encode(refused.value.problem)
 
 
+@pytest.mark.parametrize("url", ["https://example.org/in?api_key=t0ps3cret", "https://ann:t0ps3cret@example.org/in"])
+async def test_a_credential_in_a_sign_in_url_is_refused(owner: AsyncClient, url: str) -> None:
+    await owner.store_secret("CLIENT", "long-enough")
+    api = {"plugin": "http", "url": "https://example.org/all"}
+    for source in (
+        api | {"auth": {"type": "login", "url": url}},
+        api | {"auth": {"type": "oauth2", "token_url": url, "client_secret": {"secret": "CLIENT"}}},
+        {"plugin": "crawl", "urls": ["https://example.org/"], "login": {"url": url, "fields": {"user": "ann"}}},
+    ):
+        with pytest.raises(ProblemError, match="in clear text") as refused:
+            await owner.submit_task({"source": source, **DISCARD})
+        assert b"t0ps3cret" not in encode(refused.value.problem)
+    connection = {"url": api["url"], "options": {"auth": {"type": "login", "url": url}}}
+    change = await owner.request("PUT", "/v1/connections/login", dict, body=encode(connection))
+    assert "t0ps3cret" not in str(change)
+
+
 @pytest.mark.parametrize(("password", "warns"), [("short", True), ("long-enough", False)])
 async def test_a_short_credential_of_an_api_is_reported(owner: AsyncClient, password: str, *, warns: bool) -> None:
     body = encode({"url": "https://example.org/v1", "password": password})
