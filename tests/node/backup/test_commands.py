@@ -3,6 +3,7 @@
 import gzip
 import shutil
 import subprocess
+import time
 import tomllib
 from pathlib import Path
 
@@ -149,6 +150,23 @@ def test_a_run_continues_when_its_task_moves_back(collect: CliRunner) -> None:
     collect("task set back rate=1000000 --context far")
     collect("task wait back --context far")
     assert collect.read_published("back") == list(range(5000))
+
+
+def test_a_moved_run_keeps_its_definition_although_the_task_was_edited(collect: CliRunner) -> None:
+    collect.submit_task("edited", 5000, wait=False, mode="full", incremental=None, limits={"rate": 20})
+    deadline = time.monotonic() + 60
+    while not (collect.run_json("show edited").get("run") or {}).get("records", {}).get("read"):
+        assert time.monotonic() < deadline, "the run has read nothing"
+        time.sleep(0.05)
+    (collect.root / "other.jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(10_000, 15_000)))
+    Path("task.json").write_text(Path("task.json").read_text().replace("edited.jsonl", "other.jsonl"))
+    collect("task apply task.json --yes")
+    collect("task move edited --to far")
+    collect("task set edited rate=1000000 --context far")
+    collect("task wait edited --context far")
+    assert collect.read_published("edited") == list(range(5000))
+    collect("run edited --context far --wait")
+    assert collect.read_published("edited") == list(range(10_000, 15_000))
 
 
 def test_a_move_replaces_no_task(collect: CliRunner) -> None:
