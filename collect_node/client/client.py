@@ -1063,11 +1063,20 @@ class AsyncClient(Connection):
         return await self._get(ConnectionInfo, "connections", name, tenant=tenant)
 
     async def add_connection(
-        self, name: str, connection: ConnectionSpec | str, *, tenant: str | None = None, same_database: bool = False
+        self,
+        name: str,
+        connection: ConnectionSpec | str,
+        *,
+        tenant: str | None = None,
+        same_database: bool = False,
+        yes: bool = False,
     ) -> ConnectionChange:
-        """Add or replace a connection, which may be just a URL. `same_database`: tasks keep their cursors."""
+        """Add or replace a connection, which may be just a URL. `same_database`: tasks keep their cursors.
+
+        Raises Unconfirmed without `yes` if tasks would replace their copies with the rows of another database.
+        """
         body = msgspec.to_builtins(ConnectionSpec(url=connection) if isinstance(connection, str) else connection)
-        query: Query = {"tenant": tenant, "same_database": same_database}
+        query: Query = {"tenant": tenant, "same_database": same_database, "yes": yes}
         return await self._change("PUT", ConnectionChange, "connections", name, json=body, query=query)
 
     async def test_connection(

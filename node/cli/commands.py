@@ -152,7 +152,7 @@ EFFECTS = {
         "tenant list", "tenant show",
     ),
     "changes": (
-        "connections add", "connections remove", "open", "task set", "task pause", "task resume",
+        "connections remove", "open", "task set", "task pause", "task resume",
         "task cancel", "task export", "task move", "state set", "secrets set", "secrets delete", "plugins new",
         "connectors install", "connectors remove", "alert ack", "alert silence", "alert unsilence", "alert normal",
         "alert send", "alert resolve", "alert test", "cluster drain", "cluster verify", "cluster retention",
@@ -163,7 +163,7 @@ EFFECTS = {
     ),
     "destroys": (
         "copy", "submit", "run", "diff", "task apply", "task delete", "task errors", "task erase", "state reset",
-        "task retry", "sites add", "sites label", "sites revoke", "tenant delete",
+        "task retry", "sites add", "sites label", "sites revoke", "tenant delete", "connections add",
     ),
 }  # fmt: skip
 """What each command can do to collected data. A command that `destroys` asks first, and takes --yes.

@@ -22,9 +22,11 @@ from collect_node.schema.sites import Site, SiteTask
 from collect_node.site_status import list_backlog_losses
 from node.cli.app import run_command
 from node.cli.commands import COMMANDS, EFFECTS
+from node.services.tasks.store import TaskStore
 from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
 from plugins.registry import Registry
+from state.commands import Pause
 from tests.node.running import RunningNode, node
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.lakes.formats import FORMATS
@@ -243,6 +245,42 @@ def test_another_source_replaces_no_copy_unasked(
     assert len(shop.read_copy()) == 3
     client.wait(client.submit(moved, yes=True))
     assert shop.read_copy() == [(1, "old")]
+
+
+def test_a_connection_that_leads_elsewhere_replaces_no_copy_unasked(shop: Shop, node: RunningNode) -> None:
+    client = shop.client
+    other = Shop(node, f"other{shop.name}")
+    other.change("DELETE FROM a WHERE id > 1")
+    client.add_connection("origin", f"sqlite:{shop.name}.db")
+    client.submit(shop.build_spec() | {"source": {"connection": "origin", "table": "a"}, "schedule": "0 0 1 1 *"})
+    for name in (other.name, shop.name):  # nothing is copied yet
+        client.add_connection("origin", f"sqlite:{name}.db")
+    client.run(shop.name)
+    client.add_connection("origin", f"sqlite:{shop.name}.db")
+    with pytest.raises(Unconfirmed, match=f"another database.*: {shop.name}"):
+        client.add_connection("origin", f"sqlite:{other.name}.db")
+    command = ["connections", "add", "origin", f"sqlite:{other.name}.db"]
+    for more, code, rows in (([], 2, 3), (["--yes"], 0, 1)):
+        assert run_command([*command, *more]) == code
+        client.run(shop.name)
+        assert len(shop.read_copy()) == rows
+
+
+def test_a_superseded_task_is_neither_compared_nor_repaired(shop: Shop, node: RunningNode) -> None:
+    shop.client.run(shop.build_spec())
+    task = shop.client.get_task(shop.name)
+    shop.change_copy("UPDATE a SET v = 'by the winner'")
+
+    async def supersede() -> None:
+        store = TaskStore(node.app.host)
+        task_id = store.open_task(task.id).id
+        await store.write_facts(task_id.slot, store.build_facts(task_id, [Pause(superseded_by="us-001-a")], "key"))
+
+    node.run(supersede())
+    for repair in (False, True):
+        result = shop.client.diff(task.id, repair=repair, yes=True)
+        assert "us-001-a has taken the name" in str(result), result
+    assert {text for _, text in shop.read_copy()} == {"by the winner"}
 
 
 def test_a_change_of_the_source_that_replaces_no_other_rows_asks_nothing(shop: Shop) -> None:

@@ -6,6 +6,7 @@ import os
 import re
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import quote, unquote, urlsplit
@@ -34,9 +35,11 @@ from node.cli.session import (
     Flag,
     Output,
     RepeatedOption,
+    Yes,
     call_mesh,
     load_node_config,
     parse_value,
+    send_confirmed,
 )
 from node.cli.text_files import read_text_file
 from node.spec.problems import redact_value
@@ -80,6 +83,7 @@ def add_connection(
     nodes: Nodes = (),
     allow_sql: Annotated[Flag, Parameter(help="Let tasks run SQL steps on this connection.")] = False,
     same_database: Annotated[Flag, Parameter(help="The database has only moved, so tasks keep their cursors.")] = False,
+    yes: Yes = False,
     tenant: Owner = None,
     is_local: Local = False,
     output: Output = "table",
@@ -106,7 +110,10 @@ def add_connection(
         local.write_local_connections({**local.read_local_connections(), name: spec})
         return _print_local_change(local.check_local_connection(name, spec).info, "saved", output)
     change = call_mesh(
-        endpoint, lambda client: client.add_connection(name, spec, tenant=tenant, same_database=same_database)
+        endpoint,
+        lambda client: send_confirmed(
+            partial(client.add_connection, name, spec, tenant=tenant, same_database=same_database), yes=yes
+        ),
     )
     return _print_change(change, "stored", output)
 

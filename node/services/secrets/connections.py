@@ -20,16 +20,18 @@ from collect_node.schema.connections import (
     ConnectionSpec,
     ConnectionTest,
 )
+from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Name
 from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, record_change
-from node.api.request import read_typed_body
+from node.api.request import Confirmed, read_typed_body
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
+from node.core.scheduling.task import LiveTask
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
-from node.problems import Refused, build_not_found, build_refusal, build_validation_error
+from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.secrets.distribution import SecretDistribution, SecretValue
@@ -71,9 +73,13 @@ SameDatabase = Annotated[bool, Param("The database has only moved, so tasks keep
 
 
 class MapDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
-    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use each connection."""
+    """Any node -> all nodes: name the unfinished and scheduled tasks of its slots that use each connection.
+
+    `only_full_copies`: name only those whose next run would replace rows that they have read from the connection.
+    """
 
     keys: list[str]
+    only_full_copies: bool = False
 
 
 class ProbeConnection(Call[ConnectionTest], name="connection-probe"):
@@ -129,7 +135,7 @@ class ConnectionRoutes:
         return replace(info, nodes=tuple(sorted(names)))
 
     @put(
-        "/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionSpec, problems=(422, 503), destroys=False
+        "/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionSpec, problems=(422, 503), destroys=True
     )
     async def add_connection(
         self,
@@ -139,6 +145,7 @@ class ConnectionRoutes:
         request: web.Request,
         *,
         same_database: SameDatabase = False,
+        confirmed: Confirmed = False,
     ) -> ConnectionChange:
         """Add a connection, or replace the one of this name.
 
@@ -156,7 +163,7 @@ class ConnectionRoutes:
         if caller.tenant and key not in known and count >= MAX_CONNECTIONS_PER_TENANT:
             detail = f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first"
             raise build_refusal(403, "too-many-connections", detail)
-        return await self._store_connection(request, connection, same_database=same_database)
+        return await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
 
     @patch(
         "/v1/connections/{name}",
@@ -164,7 +171,7 @@ class ConnectionRoutes:
         scope="tenant",
         body=ConnectionPatch,
         problems=(404, 409, 422, 503),
-        destroys=False,
+        destroys=True,
     )
     async def change_connection(
         self,
@@ -174,6 +181,7 @@ class ConnectionRoutes:
         request: web.Request,
         *,
         same_database: SameDatabase = False,
+        confirmed: Confirmed = False,
     ) -> ConnectionChange:
         """Change some settings of a connection, such as its password, and keep the others.
 
@@ -195,17 +203,19 @@ class ConnectionRoutes:
         with _hide_input():
             changes = replace(changes, nodes=self._distribution.choose_nodes(key, changes.nodes))
             connection = patch_connection(stored, changes, given, self._host.registry)
-        change = await self._store_connection(request, connection, same_database=same_database)
+        change = await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
         if lost := list_lost_options(stored.spec, changes, connection.spec):
             change.warnings.append(f"these options were removed; set them again if they are needed: {', '.join(lost)}")
         return change
 
     async def _store_connection(
-        self, request: web.Request, connection: Connection, *, same_database: bool
+        self, request: web.Request, connection: Connection, *, same_database: bool, confirmed: bool
     ) -> ConnectionChange:
         key = make_connection_key(connection.info.tenant, connection.info.name)
         before = self._host.health.list_connections().get(key)
-        info, warnings = await self._compare_with_last_version(connection.info, same_database=same_database)
+        info, warnings = await self._compare_with_last_version(
+            connection.info, same_database=same_database, confirmed=confirmed
+        )
         if before is not None and before.granted and not info.granted:
             warnings.append("an admin of the whole mesh had added it; now it reaches only the networks of the tenant")
         if any(len(value) < MIN_LENGTH_IN_DATA for value in list_api_credentials(connection)):
@@ -227,15 +237,25 @@ class ConnectionRoutes:
         )
 
     async def _compare_with_last_version(
-        self, info: ConnectionInfo, *, same_database: bool
+        self, info: ConnectionInfo, *, same_database: bool, confirmed: bool
     ) -> tuple[ConnectionInfo, list[str]]:
-        """Keep the fingerprint if the connection leads where it did, even before a removal. Otherwise warn."""
+        """Keep the fingerprint if the connection leads where it did, even before a removal. Otherwise warn.
+
+        Raises Refused 428 if tasks would replace their copies with the rows of the other database.
+        """
         key = make_connection_key(info.tenant, info.name)
         version = self._distribution.catalog.get(key.encode())
         if version is None or (last := version.connection) is None:
             return info, []
         if same_database or last.place == info.place:
             return replace(info, fingerprint=last.fingerprint, moved_ms=last.moved_ms), []
+        if not confirmed and (copying := await self._list_dependent_tasks(key, only_full_copies=True)):
+            effect = (
+                f"{info.name} would lead to another database, and the next runs of these tasks would replace the rows "
+                f"that they have copied from {last.url}: {copying}"
+            )
+            alternative = "if the database has only moved, add --same-database"
+            require_confirmation([Loss(effect=effect, alternative=alternative)], confirmed=False)
         tasks = await self._list_dependent_tasks(key)
         warning = f"it now leads to another database; of the tasks that use it ({tasks}), {_STOP_WARNING}"
         return replace(info, moved_ms=read_wall_ms()), [warning] if tasks else []
@@ -262,12 +282,15 @@ class ConnectionRoutes:
             connection=info, nodes=change.nodes, failed=change.failed, pending=change.pending, warnings=warnings
         )
 
-    async def _list_dependent_tasks(self, key: str) -> str:
-        names = (await self._find_dependent_tasks([key]))[key]
+    async def _list_dependent_tasks(self, key: str, *, only_full_copies: bool = False) -> str:
+        names = (await self._find_dependent_tasks([key], only_full_copies=only_full_copies))[key]
         return ", ".join(names[:MAX_NAMED_TASKS]) + " and more" * (len(names) > MAX_NAMED_TASKS)
 
-    async def _find_dependent_tasks(self, keys: list[str]) -> dict[str, tuple[str, ...]]:
-        answers = [answer for answer in (await self._host.ask_live_nodes(MapDependentTasks(keys))).values() if answer]
+    async def _find_dependent_tasks(
+        self, keys: list[str], *, only_full_copies: bool = False
+    ) -> dict[str, tuple[str, ...]]:
+        call = MapDependentTasks(keys, only_full_copies)
+        answers = [answer for answer in (await self._host.ask_live_nodes(call)).values() if answer]
         users = {key: {name for answer in answers for name in answer.get(key, ())} for key in keys}
         return {key: tuple(sorted(names)[: MAX_NAMED_TASKS + 1]) for key, names in users.items()}
 
@@ -276,9 +299,20 @@ class ConnectionRoutes:
         users: dict[str, list[str]] = {key: [] for key in call.keys}
         for task in self._host.core.scheduler.tasks.values():
             for key in task.needs.secrets:
-                if key in users and len(users[key]) <= MAX_NAMED_TASKS:
+                has_room = key in users and len(users[key]) <= MAX_NAMED_TASKS
+                if has_room and (not call.only_full_copies or self._has_full_copy(task, key)):
                     users[key].append(task.effective.spec.name or str(task.id))
         return users
+
+    def _has_full_copy(self, task: LiveTask, key: str) -> bool:
+        """A task with a cursor stops by itself if its connection leads elsewhere, and a queue replaces nothing."""
+        spec = task.effective.spec
+        if spec.mode != "full" or make_connection_key(spec.tenant, spec.source.get("connection", "")) != key:
+            return False
+        sinks = map(self._host.registry.find_sink_traits, spec.sink)
+        can_replace = not all(sink and sink.is_append_only for sink in sinks)
+        has_written = any(fact.totals.written for run in task.facts.runs.values() for fact in run.facts.values())
+        return can_replace and (has_written or bool(task.facts.summaries))
 
     @post(
         "/v1/connections/{name}/test",
