@@ -11,8 +11,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     fields       checks that the transforms leave the fields that a sink needs
     placeholders refuses placeholders that nothing fills in
     leftovers    warns of copies and buffers that an edit does not reach
-    origins      finds an edit that fills a copy from another source
-    own_tables   finds a sink that would write into the tables of its source
+    own_tables   finds a sink that would write into the tables of its source, and a copy that gets another source
     problems     collects the errors of a task; finds the fields in which two specs differ
     effective    decodes stored specs; says where a run starts
     edits        applies later changes to a spec, and merges concurrent ones

@@ -1,4 +1,4 @@
-"""Finds a sink that would write into the tables that its source reads."""
+"""Compares the places of tables: finds a sink that would write into its source, or a copy that gets another source."""
 
 import posixpath
 import re
@@ -6,9 +6,13 @@ from collections.abc import Callable
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.connections import extract_identity
+from node.spec.effective import drop_operational_options
 from node.spec.model import split_path
-from node.spec.streams import PLACEHOLDER
+from node.spec.streams import PLACEHOLDER, fill_stream_name, get_stream_label
+from node.systems import load_systems
+from plugins.registry import Registry
 
 OWN_TABLES = "would write into the tables that the source"
 OWN_TABLES_REMEDY = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
@@ -17,6 +21,11 @@ _PARENTHESES = re.compile(r"(\w*)\s*\(([^()]*)\)")
 _BEFORE_ROWS = ("", "from", "join", "lateral", "as", "materialized", "union", "all", "distinct", "except", "intersect")
 """The words before a subquery that gives the rows of the result. "": a comma or another parenthesis."""
 _QUERY_TABLE = re.compile(r"""\b(?:from|join)\s+(?:["`]?(\w+)["`]?\.)?["`]?(\w+)""", re.IGNORECASE)
+_PLACE_OPTIONS = (
+    "urls", "program", "config", "database", "query", "params", "body", "parent", "keys", "member", "sheet", "s3",
+    "azure", "gcs", "sftp", "catalog",
+)  # fmt: skip
+"""With the address, the schema and the table, these say where the data is. Other options say how it is read."""
 
 
 def writes_into_source(
@@ -27,8 +36,8 @@ def writes_into_source(
     written = str(sink.get("table") or sink.get("collection")).replace(PLACEHOLDER, str(source.get("stream") or read))
     if source.get("query") or written.lower() != read.lower():
         return False
-    place = locate_schema(source, find_connection(source))
-    return place == locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
+    place = _locate_schema(source, find_connection(source))
+    return place == _locate_schema(sink, find_connection(sink)) and (written == read or place[0] == "file")
 
 
 def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
@@ -58,7 +67,7 @@ def _unwrap_subquery(match: re.Match[str]) -> str:
     return f"{word} ? {match[2]} " if word.lower() in _BEFORE_ROWS and not is_operand else f"{word} ? "
 
 
-def locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:
+def _locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tuple[object, ...]:
     """Return what identifies a schema, whichever user, parameters and defaults its address has."""
     url = connection.url if connection else str(table.get("url", ""))
     schema = table.get("schema")
@@ -75,3 +84,52 @@ def locate_schema(table: PluginTable, connection: ConnectionInfo | None) -> tupl
     if parts.scheme.startswith("postgres"):
         return server, database or parts.username, schema or "public"
     return server, schema or database
+
+
+def fills_from_other_source(before: TaskSpec, after: TaskSpec, stream: str, registry: Registry) -> bool:
+    """Check whether the spec `after` writes to a copy of this stream, and reads its rows from somewhere else.
+
+    Args:
+        before: The spec that has made the copy.
+        after: The spec that replaces it.
+        stream: The name of a stream of `before`; "" if it has only one.
+        registry: Finds the plugins.
+
+    """
+    old_name = stream or _get_label(before, registry)
+    new_name = _get_label(after, registry) or old_name
+    if _is_same_place("source", (before.source, after.source), old_name, registry):
+        return False
+    return any(
+        _is_same_place("sink", (fill_stream_name(old, old_name), fill_stream_name(new, new_name)), "", registry)
+        for old in before.sink
+        for new in after.sink
+    )
+
+
+def _get_label(spec: TaskSpec, registry: Registry) -> str:
+    source = registry.find_source(spec.source["plugin"])
+    return "" if source is None else get_stream_label(spec.source, source)
+
+
+def _is_same_place(role: str, tables: tuple[PluginTable, PluginTable], stream: str, registry: Registry) -> bool:
+    """Two connections are compared by their fingerprints, and a connection and a URL by their addresses."""
+    are_bound = all("connection_url" in table for table in tables)
+    places = []
+    for table in tables:
+        identity = extract_identity(table) if are_bound else table
+        options = drop_operational_options(registry.find_plugin(role, table["plugin"]), identity)
+        fingerprint = identity["connection_url"] if are_bound else ""
+        places.append((fingerprint, _locate_data(options, stream)))
+    return places[0] == places[1]
+
+
+def _locate_data(table: PluginTable, stream: str) -> object:
+    """`stream`: the table that a database reads if its options name none."""
+    if "connection_url" in table:  # otherwise only the sites know the connection, and its name is all there is
+        table = {name: value for name, value in table.items() if name != "connection"}
+    system = load_systems().find_by_plugin(table["plugin"])
+    option = system.table_option if system else ""
+    name = table.get(option or "table") or table.get("collection") or (stream if option else "")
+    selection = [table.get(option) or None for option in _PLACE_OPTIONS]
+    return table.get("connection"), _locate_schema(table, None), "" if table.get("query") else name, selection

@@ -41,7 +41,7 @@ from node.services.tasks.streams import describe_streams
 from node.spec import streams
 from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
-from node.spec.origins import fills_from_other_source
+from node.spec.own_tables import fills_from_other_source
 from plugins.registry import Registry
 from state import merge
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.spec import TaskSpec
-from node.spec.origins import fills_from_other_source
+from node.spec.own_tables import fills_from_other_source
 from plugins.registry import Registry
 
 URL = "postgresql://ann@db/shop"
