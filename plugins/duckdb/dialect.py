@@ -17,12 +17,15 @@ from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
 from plugins.sql.database import (
     PLACEHOLDER,
+    STATE_MARKER,
+    STATE_SCHEMA,
     ChangeCounter,
     Column,
     Database,
     FetchRows,
     Row,
     RowPage,
+    SchemaSurvey,
     SortKey,
     TableChange,
     TableIndex,
@@ -148,10 +151,20 @@ class Duckdb(Database):
     async def list_other_schemas(self, schema: str) -> list[str]:
         where = f"database_name = current_database() AND schema_name <> {PLACEHOLDER}"
         rows = await self.fetch_rows(f"SELECT DISTINCT schema_name FROM duckdb_tables() WHERE {where}", schema)
-        return sorted(name for (name,) in rows)
+        return sorted(name for (name,) in rows if name != STATE_SCHEMA)
 
     async def ensure_schema(self, schema: str) -> None:
         await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(schema)}")
+
+    async def survey_schema(self, schema: str | None) -> SchemaSurvey:
+        name = (schema or "main").lower()
+        rows = await self.fetch_rows(
+            "SELECT lower(schema_name), '' FROM duckdb_schemas() WHERE database_name = current_database() UNION ALL "
+            "SELECT lower(schema_name), table_name FROM duckdb_tables() WHERE database_name = current_database() "
+            f"AND starts_with(table_name, '{STATE_MARKER}')"
+        )
+        markers = [table for owner, table in rows if owner == STATE_SCHEMA]
+        return SchemaSurvey(name, name == "main", (name, "") in rows, (name, STATE_MARKER) in rows, markers, True)
 
     async def _read_catalogue(self, view: str, columns: str, schema: str | None, name: str) -> Sequence[Row]:
         return await self.fetch_rows(f"SELECT {columns} FROM duckdb_{view}() WHERE {_OF_TABLE}", schema, name)

@@ -31,6 +31,8 @@ from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.database import (
     ALIAS,
     PLACEHOLDER,
+    STATE_MARKER,
+    STATE_SCHEMA,
     ChangeCounter,
     Column,
     Connect,
@@ -38,6 +40,7 @@ from plugins.sql.database import (
     OpenTransaction,
     Row,
     RowPage,
+    SchemaSurvey,
     SortKey,
     SqlCondition,
     TableChange,
@@ -378,6 +381,7 @@ class Postgresql(ServerDatabase):
     async def list_other_schemas(self, schema: str) -> list[str]:
         statement = (
             "SELECT DISTINCT schemaname::text FROM pg_tables WHERE schemaname !~ '^(pg_|information_schema$)' "
+            f"AND schemaname <> '{STATE_SCHEMA}' "
             f"AND schemaname <> {PLACEHOLDER}::text ORDER BY 1"
         )
         return [name for (name,) in await self.fetch_rows(statement, schema)]
@@ -406,6 +410,15 @@ class Postgresql(ServerDatabase):
                 grant = f"GRANT USAGE, CREATE ON SCHEMA {name} TO {user}"
                 return f"the user {user} may not create tables in the schema {name}; run `{grant}`"
         return ""
+
+    async def survey_schema(self, schema: str | None) -> SchemaSurvey:
+        [row] = await self.fetch_rows(_SCHEMA_SURVEY, schema or None)
+        return SchemaSurvey(*row)
+
+    async def ensure_state_schema(self) -> None:
+        """Even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
+        if not await self.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
+            await super().ensure_state_schema()
 
     async def digest_table(self, table: str, columns: Sequence[str]) -> str:
         """Hashing the values, unlike reading `xmin`, also recognises a table that was restored from a dump."""
@@ -746,6 +759,15 @@ class Postgresql(ServerDatabase):
         return self._build_error(text, kind, code, remedy)
 
 
+_SCHEMA_SURVEY = f"""
+WITH markers AS (SELECT nspname, relname::text FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+                 WHERE relname ~ '^{STATE_MARKER}' AND relkind = 'r')
+SELECT name, name = 'public', EXISTS (SELECT FROM pg_namespace WHERE nspname = name),
+       EXISTS (SELECT FROM markers WHERE nspname = name AND relname = '{STATE_MARKER}'),
+       ARRAY(SELECT relname FROM markers WHERE nspname = '{STATE_SCHEMA}'),
+       coalesce((SELECT has_schema_privilege(oid, 'USAGE') AND has_schema_privilege(oid, 'CREATE') FROM pg_namespace
+                 WHERE nspname = '{STATE_SCHEMA}'), has_database_privilege(current_database(), 'CREATE'))
+FROM coalesce({PLACEHOLDER}::text, current_schema()::text, '') AS name"""
 _INDEXES = f"""
 SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
        array_agg(indoption[place - 1] & 1 = 1 ORDER BY place),

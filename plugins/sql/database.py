@@ -32,6 +32,10 @@ ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
 STATE_TABLE_LIST = "_collect_tables"
 """The table in which the sink lists the tables that each task writes."""
+STATE_SCHEMA = "_collect"
+"""The schema of the sink's state tables; see `plugins.sql.state_place`."""
+STATE_MARKER = "_collect_targets"
+"""The state table whose place decides that of the others."""
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
 Row = Sequence[Any]
@@ -211,6 +215,22 @@ class ForeignKey(NamedTuple):
     columns: tuple[str, ...]
     parent: str
     referenced: tuple[str, ...]
+
+
+class SchemaSurvey(NamedTuple):
+    """What decides where the state of a schema is kept.
+
+    `name`: as the database compares it. `is_default`: it is the schema that a new database has. `has_marker`: it has
+    the table `STATE_MARKER`. `markers`: the tables of `STATE_SCHEMA` that begin with that name. `may_keep_apart`: the
+    user may create tables in `STATE_SCHEMA`, or create it.
+    """
+
+    name: str
+    is_default: bool
+    exists: bool
+    has_marker: bool
+    markers: Sequence[str]
+    may_keep_apart: bool
 
 
 class SqlCondition(msgspec.Struct, frozen=True):
@@ -487,6 +507,14 @@ class Database(abc.ABC):
 
     async def ensure_schema(self, schema: str) -> None:  # noqa: B027 -- on a server, an administrator creates it
         """Create the schema of a sink if it is missing."""
+
+    async def survey_schema(self, schema: str | None) -> SchemaSurvey | None:  # noqa: ARG002 -- for subclasses
+        """Look for the sink's state in one statement. None: a database of this system has no schemas."""
+        return None
+
+    async def ensure_state_schema(self) -> None:
+        """Create `STATE_SCHEMA` if it is missing."""
+        await self.execute(f"CREATE SCHEMA IF NOT EXISTS {self.quote_name(STATE_SCHEMA)}")
 
     @abc.abstractmethod
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:

@@ -12,7 +12,7 @@ from typing import Any
 from pymongo import MongoClient
 from redis import Redis
 
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, name_state_table
 from tests.servers import open_bucket
 
 
@@ -118,7 +118,7 @@ class SqlDestination(Destination):
         self._run_statement("DELETE FROM orders")
 
     def delete_staged(self) -> None:
-        for name in self._run_statement("SELECT staging FROM _collect_tables"):
+        for name in self._run_statement(f"SELECT staging FROM {name_state_table(self.sink.get('url', ''), 'tables')}"):
             self._run_statement(f"DROP TABLE {name or 'orders'}")
 
 
@@ -144,8 +144,9 @@ class DatabaseServerDestination(SqlDestination):
         return [next(iter(row.values())) for row in self._base.fetch_rows(statement)]
 
     def _list_tables(self) -> list[str]:
-        schemas = f"table_schema IN ('public', '{self._base.name}')"
-        names = self._run_statement(f"SELECT table_name FROM information_schema.tables WHERE {schemas}")
+        schemas = f"table_schema IN ('public', '_collect', '{self._base.name}')"
+        name = "concat(CASE table_schema WHEN '_collect' THEN '_collect.' ELSE '' END, table_name)"
+        names = self._run_statement(f"SELECT {name} FROM information_schema.tables WHERE {schemas}")
         return [name for name in names if not name.startswith("backup")]
 
 

@@ -236,7 +236,7 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
         DROP TABLE part1; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)"""
     )
     assert task.list_differences("SELECT jsonb_strip_nulls(to_jsonb(t))::text FROM {} AS t") == []
-    assert task.sink.fetch_rows("SELECT 1 FROM _collect_tables WHERE staging <> ''") == []
+    assert task.sink.fetch_rows("SELECT 1 FROM _collect._collect_tables WHERE staging <> ''") == []
     await task.run_task("ALTER TABLE later ADD note text")
     assert task.sink.read_table("later") == [{"id": 1, "note": None}]
 

@@ -412,7 +412,7 @@ def _remove_identity(destination: Destination) -> None:
         owner.write_text(json.dumps(json.loads(owner.read_text()) | {"identity": ""}))
     else:
         state = destination.take_backup()
-        destination.restore({name: state[name] for name in state.keys() - {"_collect_identities"}})
+        destination.restore({name: state[name] for name in state if not name.endswith("_collect_identities")})
 
 
 @for_sinks("folder", "sqlite")

@@ -99,6 +99,11 @@ def query_file(file: Path, script: str) -> list[tuple[Any, ...]]:
     raise AssertionError(f"{file} stays locked")
 
 
+def name_state_table(url: str, name: str) -> str:
+    """Name a state table of the sink `sql`, such as "positions", for the default schema of a database."""
+    return f"{'_collect.' * url.startswith(('postgresql', 'duckdb'))}_collect_{name}"
+
+
 class Session(NamedTuple):
     """A connection that stays open. `run` executes a statement and returns its rows."""
 

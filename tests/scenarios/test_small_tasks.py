@@ -30,7 +30,7 @@ HOLD = """
 CREATE FUNCTION hold() RETURNS trigger AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END'
 LANGUAGE plpgsql"""
 HOLD_COMMITS = """
-CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON _collect_identities DEFERRABLE INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON _collect._collect_identities DEFERRABLE INITIALLY DEFERRED
 FOR EACH ROW EXECUTE FUNCTION hold()"""
 
 pytestmark = pytest.mark.processes
@@ -150,7 +150,7 @@ async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: Smal
         )
     small_tasks.count = 30
     small_tasks.check_rows()
-    receipts = "SELECT task FROM _collect_identities WHERE identity LIKE 'receipt:%'"
+    receipts = "SELECT task FROM _collect._collect_identities WHERE identity LIKE 'receipt:%'"
     assert base.fetch_rows(receipts) == [{"task": ids[1]}]
     assert [shard.state for shard in await fetch_shards(node, ids[1])] == ["succeeded"]
 

@@ -208,11 +208,22 @@ def remove_unused_database(path: Path, tables: set[str]) -> None:
     """Remove a database file that has only the sink's own tables, unless a copy into other `tables` has begun there."""
     with contextlib.suppress(OSError, sqlite3.Error), _lock_database(path) as db:
         names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master").fetchall()}
-        has_targets = "_collect_identities" in names
-        targets = db.execute("SELECT target FROM _collect_identities").fetchall() if has_targets else ()
+        queries = [f"SELECT target FROM {table}" for table in _list_identity_tables(db, names)]  # noqa: S608 -- quoted
+        targets = [row for query in queries for row in db.execute(query).fetchall()]
         if all(name.startswith("_collect_") for name in names) and all(target in tables for (target,) in targets):
             for suffix in ("", "-wal", "-shm", "-journal", ".wal"):
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
+
+
+def _list_identity_tables(db: Any, names: set[str]) -> list[str]:
+    """Return the quoted names of the sink's tables of identities. DuckDB has one for each schema of the user."""
+    if isinstance(db, sqlite3.Connection):
+        return [*names & {"_collect_identities"}]
+    tables = db.execute(
+        "SELECT database_name, schema_name, table_name FROM duckdb_tables() "
+        "WHERE starts_with(table_name, '_collect_identities')"
+    )
+    return [".".join('"' + part.replace('"', '""') + '"' for part in parts) for parts in tables.fetchall()]
 
 
 @contextlib.contextmanager

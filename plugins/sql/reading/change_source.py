@@ -34,6 +34,7 @@ from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.scan import KeysetScan
 from plugins.sql.reading.shards import has_irregular_key, plan_shards
+from plugins.sql.state_place import locate_state
 
 KEYS_PER_STATEMENT = 200
 """Rows that `fetch_rows` reads at once."""
@@ -115,13 +116,18 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey):
             return [self.options.table]
         names = await db.list_tables(self.options.schema)
         own = set[str]()
-        if self._task and STATE_TABLE_LIST in names:
-            written = (
-                f"SELECT name FROM {db.quote_table(self.options.schema, STATE_TABLE_LIST)} WHERE task = {PLACEHOLDER}"  # noqa: S608
-            )
-            with contextlib.suppress(Permanent):  # they belong to another user
-                own = {name for (name,) in await db.fetch_rows(written, self._task)}
+        if self._task:
+            with contextlib.suppress(Permanent):  # the state tables belong to another user
+                own = await self._list_own_tables(db)
         return [name for name in names if self.selects_table(name) and name not in own]
+
+    async def _list_own_tables(self, db: Database) -> set[str]:
+        async with db.combine_statements():
+            place = await locate_state(db, self.options.schema)
+            if not await place.has_table(db, STATE_TABLE_LIST):
+                return set()
+            written = f"SELECT name FROM {place.quote_table(db, STATE_TABLE_LIST)} WHERE task = {PLACEHOLDER}"  # noqa: S608
+            return {name for (name,) in await db.fetch_rows(written, self._task)}
 
     async def list_all_streams(self) -> list[str]:
         async with self.borrow_connection() as db:

@@ -36,6 +36,7 @@ from collect_node.plugin import (
 from collect_node.plugin.changes import CHANGE
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.state_place import locate_state
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.receipts import Receipt
 from plugins.sql.writing.schema_manager import SchemaManager
@@ -208,7 +209,7 @@ class CommitGroup:
 
     async def _write_members(self, db: Database, members: list[_Member]) -> tuple[Collection[_Member], list[_Member]]:
         """Write the tasks that are new and fit the table. Returns them, and those that do not fit. Raises a refusal."""
-        state = StateTables(db, self._options.schema, GROUP_TASK, self._options.table)
+        state = StateTables(db, await locate_state(db, self._options.schema), GROUP_TASK, self._options.table)
         tasks = [member.run.context.task for member in members]
         known = await _find_known_tasks(db, state, self._options.table, tasks)
         if (writer := await self._create_writer(db, state, registered=GROUP_TASK in known)) is None:
@@ -243,7 +244,7 @@ class CommitGroup:
         self._schemas.use_database(db)
         if await self._schemas.describe_table(options.table) is None:
             return None
-        unstored = _UnstoredState(db, options.schema, GROUP_TASK, options.table)
+        unstored = _UnstoredState(db, state.place, GROUP_TASK, options.table)
         ownership = _UnstoredClaims(db, unstored, self._schemas, GROUP_TASK)
         return ShardWriter(
             db,

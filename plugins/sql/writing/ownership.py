@@ -19,7 +19,6 @@ from plugins.sql.writing.schema_manager import SinkPart, index_columns
 from plugins.sql.writing.state import STREAM_PLACEHOLDER
 from plugins.tables.sites import name_sites_owner
 
-CLAIMS_TABLE = "_collect_owned"
 _FIELDS = ("task", "name", "claim", "field")
 
 
@@ -61,7 +60,7 @@ class TableOwnership(SinkPart):
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
         db = self.db
-        table = self.schemas.quote_table(CLAIMS_TABLE)
+        table = self.state.quoted_claims
         columns = ", ".join(f"{db.quote_name(field)} {db.types['name']}" for field in _FIELDS)
         create = f"CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY ({db.quote_columns(_FIELDS)}))"
         try:
@@ -71,7 +70,7 @@ class TableOwnership(SinkPart):
 
     async def refresh_claims(self, only: str = "") -> None:
         """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
-        table = self.schemas.quote_table(CLAIMS_TABLE)
+        table = self.state.quoted_claims
         statement = f"SELECT name, claim, field FROM {table} WHERE task IN ({PLACEHOLDER}, {PLACEHOLDER})"
         names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
         statement += f" AND name = {PLACEHOLDER}" * len(names)
@@ -95,7 +94,7 @@ class TableOwnership(SinkPart):
         columns = sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim))
         if columns:
             rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
-            insert = f"INSERT INTO {self.schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES {rows}"
+            insert = f"INSERT INTO {self.state.quoted_claims} ({', '.join(_FIELDS)}) VALUES {rows}"
             task = self.owner if claim in (TableClaim.CREATED, TableClaim.DECLARED) else self.task
             values = [value for column in columns for value in (task, name, claim.value, column)]
             await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
@@ -104,7 +103,7 @@ class TableOwnership(SinkPart):
         await self.schemas.drop_table(staging)
         if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
             where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
-            delete = f"DELETE FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE {where}"
+            delete = f"DELETE FROM {self.state.quoted_claims} WHERE {where}"
             await self.db.execute(delete, self.task, name, TableClaim.STANDALONE.value, f"{staging} %")
 
     async def record_existing_rows(self, name: str) -> None:
@@ -136,7 +135,7 @@ class TableOwnership(SinkPart):
 
     async def take_over_table(self, name: str) -> None:
         """Claim the rows of a table, and the columns that other tasks have created. Needs a transaction."""
-        where = f"FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE name = {PLACEHOLDER}"
+        where = f"FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER}"
         claims = await self.db.fetch_rows(f"SELECT claim, field {where}", name)
         await self.db.execute(f"DELETE {where}", name)
         self._claims.clear()
@@ -167,7 +166,7 @@ class TableOwnership(SinkPart):
         A database file cannot have both tables, so there the table of another task counts too.
         """
         is_file = bool(self.schemas.context.options.parsed_url.path)
-        claimed = f"SELECT 1 FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE name = {PLACEHOLDER} LIMIT 1"
+        claimed = f"SELECT 1 FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER} LIMIT 1"
         for other in await self.db.list_tables(self.schemas.schema):
             is_twin = other != name and other.casefold() == name.casefold()
             if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):

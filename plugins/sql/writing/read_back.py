@@ -31,9 +31,9 @@ from plugins.sql.reading.key_lookup import count_rows
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.scan import FIRST_ROWS, KeysetScan
 from plugins.sql.writing.constraints import delete_rows
-from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
-from plugins.sql.writing.state import TABLES, TARGETS
+from plugins.sql.writing.state import CLAIMS_TABLE, TABLES, TARGETS
 from plugins.sql.writing.writer import (
     ROWS_PER_STATEMENT,
     Destination,
@@ -71,7 +71,7 @@ class TableCopy(SinkPart):
             return replace(stored, seeks=True, repair_obstacle=f"table {self.name!r} does not exist; {refresh}")
         written = set[str]()
         is_shared = False
-        if await self.schemas.describe_table(CLAIMS_TABLE) is not None:
+        if await self.state.place.has_table(self.db, CLAIMS_TABLE):
             await self.ownership.refresh_claims()
             written = self.ownership.get_claimed_columns(self.name, TableClaim.WROTE)
             is_shared = await self.ownership.is_table_shared(self.name)

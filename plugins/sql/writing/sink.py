@@ -56,10 +56,11 @@ from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.capabilities import CommitsAndPublishes, CommitsFirstRun, HasReferences, RunsSql
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlTableOptions, connect_database, list_database_files
 from plugins.sql.database import Database
+from plugins.sql.state_place import locate_state
 from plugins.sql.url import load_dialects
 from plugins.sql.writing.group_commit import commit_in_group
 from plugins.sql.writing.mirror import Mirror
-from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.read_back import TableCopy
 from plugins.sql.writing.receipts import expand_receipt, is_receipt
@@ -67,6 +68,7 @@ from plugins.sql.writing.schema_manager import SchemaManager, index_columns
 from plugins.sql.writing.single_commit import commit_and_publish
 from plugins.sql.writing.sites import admit_site, check_site_batch, check_site_key
 from plugins.sql.writing.state import (
+    CLAIMS_TABLE,
     IDENTITIES,
     NEW_CHECKPOINT,
     POSITIONS,
@@ -346,7 +348,8 @@ class SqlSink(
         try:
             exists = await db.describe_table(schema, name) is not None
             has_rows = exists and bool(await db.fetch_rows(f"SELECT 1 FROM {db.quote_table(schema, name)} LIMIT 1"))  # noqa: S608 -- quoted
-            if await db.describe_table(schema, CLAIMS_TABLE) is None:  # the state tables must not be created yet
+            place = await locate_state(db, schema)
+            if not await place.has_table(db, CLAIMS_TABLE):  # the state tables must not be created yet
                 return SinkContent(has_records=has_rows, is_foreign=has_rows)
         finally:
             await db.close()
@@ -403,7 +406,7 @@ class SqlSink(
             return
         db = await connect_database(self.context, target=f"{options.schema or ''}.{name}" if writes else "")
         try:
-            state = StateTables(db, options.schema, copy.task, name)
+            state = StateTables(db, await locate_state(db, options.schema), copy.task, name)
             schemas = SchemaManager(db, self.context)
             ownership = TableOwnership(db, state, schemas, copy.task)
             yield TableCopy(
@@ -503,8 +506,12 @@ class SqlSink(
             options = self.options
             self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
             self._db.hides_details = bool(self.context.site)
-            self._state = StateTables(self._db, options.schema, task, options.table, site=self.context.site)
             self._schemas = SchemaManager(self._db, self.context)
+            place = await locate_state(self._db, options.schema)
+            if place.lacks_schema and options.schema:
+                await self._db.ensure_schema(options.schema)
+                place = await locate_state(self._db, options.schema)
+            self._state = StateTables(self._db, place, task, options.table, site=self.context.site)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
             self._verifier = SqlVerifier(self._db, self._state, self._schemas)
             try:

@@ -14,7 +14,7 @@ from collect_node.plugin import Batch, Columns, Permanent, RecordError
 from collect_node.plugin.changes import PREVIOUS_KEY
 from collect_node.plugin.context import SITE
 from plugins.sql.database import PLACEHOLDER
-from plugins.sql.writing.ownership import CLAIMS_TABLE, TableClaim, TableOwnership
+from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import MAX_NAME_LENGTH
 from plugins.sql.writing.writer import is_column_name
 from plugins.tables.sites import build_collation_error, name_main_task
@@ -33,7 +33,7 @@ async def admit_site(ownership: TableOwnership, name: str) -> None:
     if ownership.has_claim(name, TableClaim.OPENED):
         return
     same = f"name = {PLACEHOLDER}" if db.fold_case("A") == "A" else f"LOWER(name) = LOWER({PLACEHOLDER})"
-    claims = f"SELECT task FROM {schemas.quote_table(CLAIMS_TABLE)} WHERE {same} AND claim = '{TableClaim.OPENED}'"
+    claims = f"SELECT task FROM {ownership.state.quoted_claims} WHERE {same} AND claim = '{TableClaim.OPENED}'"
     main_task = name_main_task(ownership.task)
     writers = {task for (task,) in await db.fetch_rows(claims, name)} - {main_task}  # it may have run without sites
     if writers and main_task not in map(name_main_task, writers):

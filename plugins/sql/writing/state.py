@@ -1,4 +1,4 @@
-"""The tables in which the sink keeps its state, alongside the user's tables in the same database.
+"""The tables in which the sink keeps its state, in the same database as the user's tables; see `state_place`.
 
 So records and position are stored in one transaction, and each record exactly once. `target` is the option `table`.
 
@@ -28,13 +28,16 @@ from collect_node.plugin.runs import (
     require_current_run,
 )
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
-from plugins.sql.database import PLACEHOLDER, STATE_TABLE_LIST, Database, Row
+from plugins.sql.database import PLACEHOLDER, STATE_MARKER, STATE_SCHEMA, STATE_TABLE_LIST, Database, Row
+from plugins.sql.state_place import StatePlace
 
-TARGETS = "_collect_targets"
+TARGETS = STATE_MARKER
 POSITIONS = "_collect_positions"
 TABLES = STATE_TABLE_LIST
 COUNTS = "_collect_counts"
 IDENTITIES = "_collect_identities"
+CLAIMS_TABLE = "_collect_owned"
+"""See `plugins.sql.writing.ownership`."""
 _COLUMNS = {
     TARGETS: "task {name}, target {name}, generation {integer}, run {name}, published_generation {integer}, "
     f"published {{name}}, state_format {{integer}} DEFAULT {STATE_FORMAT}, PRIMARY KEY (task, target)",
@@ -61,13 +64,14 @@ SHARDS_PER_STATEMENT = 500
 class StateTables:
     """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
 
-    def __init__(self, db: Database, schema: str | None, task: str, target: str, *, site: str = "") -> None:
+    def __init__(self, db: Database, place: StatePlace, task: str, target: str, *, site: str = "") -> None:
         self._db = db
         self._site = site
-        self._schema = schema
+        self.place = place
         self.target = target
         self._scope = {"task": task, "target": target}
-        self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
+        self.quoted_names = {name: place.quote_table(db, name) for name in _COLUMNS}
+        self.quoted_claims = place.quote_table(db, CLAIMS_TABLE)
 
     def require_format(self, stored: int) -> None:
         """Raise Permanent if another version of the program has written the state tables."""
@@ -76,7 +80,7 @@ class StateTables:
 
     async def refuse_older_tables(self) -> None:
         """Raise Permanent if the state tables name no format. It reads the catalogue, so call it after an error."""
-        table = await self._db.describe_table(self._schema, TARGETS)
+        table = await self._db.describe_table(self.place.schema, TARGETS + self.place.suffix)
         if table is not None and "state_format" not in table.columns:
             self.require_format(0)
 
@@ -95,6 +99,8 @@ class StateTables:
                 return
             try:
                 async with self._db.combine_statements():
+                    if self.place.schema == STATE_SCHEMA:
+                        await self._db.ensure_state_schema()
                     for name, columns in _COLUMNS.items():
                         definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
                         await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")

@@ -14,7 +14,7 @@ from collect_node.plugin.testing import TASK_ID
 from plugins.diff.repair import repair_rows
 from tests.integration.test_type_routes import open_system
 from tests.plugins.buckets import PLACES, open_place
-from tests.plugins.databases import ScratchDatabase, base
+from tests.plugins.databases import ScratchDatabase, base, name_state_table
 from tests.plugins.diff.routes import Route, summarize
 from tests.plugins.diff.test_routes import DATABASES
 
@@ -39,7 +39,8 @@ async def test_on_delete_is_respected(base: ScratchDatabase, folder: Path, on_de
     await (route := Route(folder, SOURCE, sink, mode="upsert")).copy()
     base.run("ALTER TABLE t ADD note text", "UPDATE t SET note = 'mine', v = 'wrong'")
     change_source(folder, "DELETE FROM t WHERE id = 2")
-    state = [base.read_table(f"_collect_{name}") for name in ("positions", "targets", "tables")]
+    queries = [f"SELECT * FROM {name_state_table(base.url, name)}" for name in ("positions", "targets", "tables")]
+    state = [*map(base.fetch_rows, queries)]
     result = await route.compare()
     assert summarize(result) == {("changed", 1, "v"), *[("extra", 2)] * (on_delete != "keep")}
     assert result.kept == (on_delete == "keep")
@@ -47,7 +48,7 @@ async def test_on_delete_is_respected(base: ScratchDatabase, folder: Path, on_de
     assert (await route.compare()).is_equal
     rows = base.fetch_rows("SELECT * FROM t ORDER BY id")
     assert [(row["v"], row["note"]) for row in rows] == [("a", "mine"), *[("wrong", "mine")] * (on_delete != "delete")]
-    assert state == [base.read_table(f"_collect_{name}") for name in ("positions", "targets", "tables")]
+    assert state == [*map(base.fetch_rows, queries)]
     async with route.start_plugin() as plugin:
         assert await plugin.verify_published(TASK_ID, accept=False) == ""
 

@@ -132,7 +132,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
 async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A source and the sink of another table are in the middle of a statement, as they are on a slow network."""
     base = ScratchDatabase(postgresql)
-    base.run("CREATE TABLE t (id int)")
+    base.run("CREATE TABLE t (id int)", "CREATE SCHEMA _collect")  # an open transaction would not find a new schema
     async with contextlib.AsyncExitStack() as stack:
         others = [
             ConnectionSettings(url=parse_database_url(base.url), target=name).create_database()
@@ -144,7 +144,7 @@ async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, m
             await db.describe_columns("t")
         monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
         sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
-        await others[0].execute("LOCK TABLE _collect_positions")
+        await others[0].execute("LOCK TABLE _collect._collect_positions")
         monkeypatch.setattr("plugins.postgresql.dialect.STALL_TIMEOUT", 1)
         with pytest.raises(Retryable, match="holds a lock"):
             await commit_record(sink, 1)

@@ -152,3 +152,26 @@ def test_a_failed_copy_leaves_no_staged_rows_and_no_new_file(postgresql: str) ->
     Path("t.csv").write_text("id\n2\n")
     read_result("t.csv", reports, *strict)
     assert run_psql(reports, "SELECT id FROM t") == ["2"]
+
+
+def test_the_state_tables_have_their_own_schema_if_the_user_may_create_it(postgresql: str) -> None:
+    user = f"loader{uuid.uuid4().hex[:8]}"
+    reports = create_database(
+        postgresql, f"CREATE ROLE {user} LOGIN; CREATE SCHEMA sales; CREATE SCHEMA limited AUTHORIZATION {user}"
+    )
+    limited = reports.replace("postgres@", f"{user}@")
+    places = "SELECT schemaname || '.' || tablename FROM pg_tables WHERE tablename ~ '^_collect_targets' ORDER BY 1"
+    Path("t.csv").write_text("id\n1\n")
+    for url, schema in ((reports, "public"), (reports, "sales"), (limited, "limited"), (reports, "limited")):
+        read_result("t.csv", url, "--sink-table", f"{schema}.t")
+    read_result("t.csv", reports)  # the default schema has the same state under both of its names
+    assert run_psql(reports, places) == [
+        "_collect._collect_targets",
+        "_collect._collect_targets_sales",
+        "limited._collect_targets",
+    ]
+    assert run_psql(reports, "SELECT tablename FROM pg_tables WHERE schemaname IN ('public', 'sales')") == ["t", "t"]
+
+    read_result("t.csv", "t.duckdb")
+    with duckdb.connect("t.duckdb", read_only=True) as db:
+        assert db.execute("SELECT table_name FROM duckdb_tables() WHERE schema_name = 'main'").fetchall() == [("t",)]

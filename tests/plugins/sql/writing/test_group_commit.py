@@ -27,7 +27,7 @@ from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
-from tests.plugins.databases import Session, open_session, shared
+from tests.plugins.databases import Session, name_state_table, open_session, shared
 
 __all__ = ["shared"]
 
@@ -76,6 +76,7 @@ class Worker:
         return reports[-1]
 
     def select(self, statement: str) -> list[tuple[Any, ...]]:
+        statement = statement.replace("FROM _collect_", f"FROM {name_state_table(self.session.url, '')}")
         return sorted(map(tuple, self.session.run(statement)))
 
     def list_receipts(self) -> list[str]:

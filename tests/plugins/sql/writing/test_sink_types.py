@@ -422,7 +422,7 @@ DEPENDENTS = [
 
 async def test_a_table_is_swapped_only_if_nothing_depends_on_it(pg: Loader) -> None:
     for number, statement in enumerate(["SELECT 1", *DEPENDENTS]):
-        pg.run_sql("DROP PUBLICATION IF EXISTS p; DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+        pg.run_sql("DROP PUBLICATION IF EXISTS p; DROP SCHEMA IF EXISTS public, _collect CASCADE; CREATE SCHEMA public")
         await pg.load([{"id": 1, "v": "old"}], SWAP_SCHEMA)
         before = pg.run_sql(f"{statement}; SELECT 't'::regclass::oid")
         await pg.load([{"id": 2, "v": "new"}], SWAP_SCHEMA)
